@@ -1,8 +1,9 @@
 """Keeps old key accesses for eviction, in a few bytes each.
 
-The exact records of ``kvstore/data/engine/lru_lfu_tracking.py`` take so much memory that they cover
-only a part of a cache with small keys. What they drop comes here, into a hash table without chains:
-of two keys that share a slot, the one that is less worth keeping is forgotten.
+The exact records of ``kvstore/data/engine/lru_lfu_tracking.py`` take so much memory that, if keys
+are small, they cover only some of the keys. The records that are dropped there move here, into a
+hash table with one key per slot. If two keys collide, the slot keeps the one that was archived
+later (LRU) or has more accesses (LFU).
 """
 
 from __future__ import annotations
@@ -13,17 +14,26 @@ from typing import Final
 
 _COUNT_MAX: Final = 255
 _HALVED: Final = bytes(count // 2 for count in range(_COUNT_MAX + 1))
-_TAG_SHIFT: Final = 24  # a fingerprint's highest byte tells whose slot it is
-_HALVED_BYTES_MAX: Final = 1 << 20  # at a time, so that other threads run in between
+# Each slot stores the highest byte of its key's fingerprint as a tag, to detect collisions.
+_TAG_SHIFT: Final = 24
+# Counts are halved in steps of this size, so that other threads can get the GIL in between.
+_HALVED_BYTES_MAX: Final = 1 << 20
 
 
 def _zeros(size_bytes: int) -> memoryview:
-    """Zeroed memory, which the kernel provides page by page. A bytearray is filled in one step."""
+    """Allocate zeroed memory that the kernel provides lazily, page by page.
+
+    A bytearray would be filled with zeros all at once.
+    """
     return memoryview(mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE))
 
 
 class AccessArchive:
-    """By fingerprint: the number of accesses (LFU), or the second of the last one (LRU)."""
+    """A lossy map from a key's fingerprint (its CRC-32) to what is known of its old accesses.
+
+    Under LFU the value is the number of accesses. Under LRU it is the time of the last access, in
+    seconds.
+    """
 
     def __init__(self, slots_count: int, *, is_lfu: bool) -> None:
         self.slots_count = slots_count
@@ -35,7 +45,7 @@ class AccessArchive:
         return 2 if is_lfu else 5
 
     def get(self, fingerprint: int) -> int:
-        """The count or the second; 0 if it is unknown."""
+        """Return the access count (LFU) or the last access time in seconds (LRU); 0 if unknown."""
         at = fingerprint % self.slots_count
         return self._values[at] if self._tags[at] == fingerprint >> _TAG_SHIFT else 0
 
@@ -58,7 +68,7 @@ class AccessArchive:
                 tags[at], values[at] = tag, min(total, _COUNT_MAX)
 
     def halve_counts(self) -> None:
-        """Age all counts, so that keys which are no longer popular can go."""
+        """Halve all access counts, so that keys which are no longer popular can be evicted."""
         for start in range(0, self.slots_count, _HALVED_BYTES_MAX):
             counts = self._values[start : start + _HALVED_BYTES_MAX]
             counts[:] = counts.tobytes().translate(_HALVED)

@@ -1,7 +1,8 @@
 """One generation of the key accesses that ``kvstore/data/engine/lru_lfu_tracking.py`` records.
 
-A generation may have an entry for every key. A dict grows and is freed in one step, during which no
-other thread runs: a second for five million entries. So the entries are spread over several dicts.
+A generation may have an entry for every key. Python resizes or frees a dict in one step, during
+which no other thread runs. For five million entries that takes a second, so the entries are spread
+over several dicts, the *shards*.
 
 Any thread may call any method, without a lock.
 """
@@ -19,7 +20,7 @@ SHARDS: Final = 64
 
 
 class AccessGeneration:
-    """By fingerprint: the time of the last access in ms (LRU), or the number of accesses (LFU)."""
+    """Maps a key's fingerprint (CRC-32) to its last access time in ms (LRU) or access count (LFU)."""
 
     def __init__(self) -> None:
         self._shards: list[dict[int, int]] = [{} for _ in range(SHARDS)]
@@ -28,11 +29,11 @@ class AccessGeneration:
         return sum(map(len, self._shards))
 
     def __iter__(self) -> Iterator[int]:
-        """The fingerprints. The generation may change meanwhile: each shard is listed in its turn."""
+        """Iterate over the fingerprints. Each shard is copied first, so changes meanwhile are safe."""
         return chain.from_iterable(map(list, self._shards))
 
     def get(self, fingerprint: int) -> int:
-        """The time or count; 0 if it is unknown."""
+        """Return the last access time (LRU) or the access count (LFU); 0 if unknown."""
         return self._shards[fingerprint % SHARDS].get(fingerprint, 0)
 
     def update(self, values: Mapping[int, int]) -> None:
@@ -50,21 +51,22 @@ class AccessGeneration:
         self._shards[fingerprint % SHARDS].pop(fingerprint, None)
 
     def defragment(self) -> Iterator[Originals]:
-        """Move the fingerprints, a shard in each step."""
+        """Copy the fingerprints to new memory, one shard per step. Yields the replaced objects."""
         for number, shard in enumerate(self._shards):
             before = shard.copy()
             moved = dict(zip(map(move_int, before), before.values(), strict=True))
             self._shards[number] = moved
-            moved.update(shard.copy().items() - before.items())  # what came meanwhile
+            # Carry over the entries that other threads wrote to the old shard during the copy.
+            moved.update(shard.copy().items() - before.items())
             yield tuple(before)
 
     def take(self, count: int) -> dict[int, int]:
         """Remove and return ``count`` entries, or all that are left."""
         taken: dict[int, int] = {}
         for shard in filter(None, self._shards):
-            with suppress(KeyError):  # it is empty
+            with suppress(KeyError):  # ``popitem`` raises once the shard is empty
                 taken.update(islice(iter(shard.popitem, None), count - len(taken)))
             if shard:
                 break
-            shard.clear()  # frees its table
+            shard.clear()  # an emptied dict keeps its hash table until it is cleared
         return taken

@@ -2,9 +2,10 @@
 
     FF value                one element of a block, in list order
 
-A block's boundary is a hexadecimal number. Blocks added at the ends get the adjacent numbers. One
-inserted between two gets more digits. After many insertions at the same position, all blocks are
-renumbered.
+Each block begins with its boundary, which for a list is a hexadecimal number that sorts the blocks.
+A block that is added at either end gets the next lower or higher number. A block that is inserted
+in the middle gets a number between its neighbours', with more digits if necessary. If that number
+gets too long, all blocks are renumbered.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ from kvstore.data.engine.collection import (
     unescape_all,
 )
 
-_FIRST_BOUNDARY: Final = b"8000000000000000"  # in the middle: a list grows to both sides
-_SEARCH_COST: Final = 5  # elements that are read in the time that the search of one block takes
+# the middle of the range, as a list grows at both ends
+_FIRST_BOUNDARY: Final = b"8000000000000000"
+_SEARCH_COST: Final = 5  # searching one block takes as long as reading this many elements
 
 
 class BlockList(BlockCollection):
@@ -56,7 +58,7 @@ class BlockList(BlockCollection):
             self._write(at, block + added, 1)
 
     def push(self, values: Sequence[bytes], *, left: bool) -> None:
-        """Add elements at one end, one after the other."""
+        """Push the values at one end, in the order given, as LPUSH or RPUSH does."""
         elements = escape_all(values)
         added = _encode_pushed(elements, left=left)
         directory = self._directory
@@ -78,7 +80,7 @@ class BlockList(BlockCollection):
         self._blocks.add(directory, new[::-1] if left else new)
 
     def pop(self, left: bool) -> bytes:
-        """Remove the element at one end. There has to be one."""
+        """Remove and return the element at one end. The list must not be empty."""
         directory = self._directory
         at = 0 if left or directory is None else len(directory.keys) - 1
         block = self.part if directory is None else self._blocks.read(directory, at)
@@ -101,7 +103,7 @@ class BlockList(BlockCollection):
             self._rebuild_in_blocks(elements)
 
     def insert(self, index: int, value: bytes) -> None:
-        """Put an element before the one that has this index."""
+        """Insert an element before the element at ``index``."""
         at, index = self._find(index)
         elements = self._sorted_elements(self._block(at))
         elements.insert(index, escape(value))
@@ -118,13 +120,16 @@ class BlockList(BlockCollection):
         return self._read(start, stop, _decode_values)
 
     def iter_slice(self, start: int, stop: int) -> Iterator[bytes]:
-        """Like ``slice`` for valid indexes, without holding all elements."""
+        """Like ``slice``, but decode one block at a time. The indexes must be in range."""
         return chain.from_iterable(self._read_blocks(start, stop, _decode_values))
 
     def indexes(
         self, value: bytes, *, backwards: bool = False, length: int | None = None
     ) -> Iterator[int]:
-        """The indexes of a value among the first ``length`` elements, from either end."""
+        """Yield the indexes at which a value occurs, searching from the head or ``backwards``.
+
+        If ``length`` is given, only that many elements are compared.
+        """
         total = len(self)
         length = total if length is None else length
         within = range(total - length, total) if backwards else range(length)
@@ -142,7 +147,8 @@ class BlockList(BlockCollection):
             count += len(found[-1][1])
             if count == limit:
                 break
-        # The last block first: if it is deleted or merged, the indexes before it stay valid.
+        # Change the last block first, so that deleting or merging a block does not shift the blocks
+        # that are still to be changed.
         for at, offsets in sorted(found, reverse=True):
             elements = self._sorted_elements(self._block(at))
             gone = {*offsets}
@@ -168,9 +174,11 @@ class BlockList(BlockCollection):
     def _matches(
         self, value: bytes, length: int, *, backwards: bool
     ) -> Iterator[tuple[int, int, list[int]]]:
-        """For each block with the value: its index, its first element's index, the match offsets.
+        """Yield a tuple for each block that contains the value.
 
-        The search ends with the block in which it has passed ``length`` elements.
+        The tuple has the block's index, the list index of its first element, and the offsets of the
+        matches within the block. The search stops after the block in which it reaches ``length``
+        elements.
         """
         value = escape(value)
         mark = ELEMENT_MARK + value
@@ -184,7 +192,7 @@ class BlockList(BlockCollection):
             passed += counts[at]
             self._blocks.charge_read(_SEARCH_COST)
             block = self._block(at)
-            # Most blocks have nothing like it, and take one search.
+            # The first test rules out most blocks with a single substring search.
             if mark in block and (within in block or block.endswith(mark)):
                 self._blocks.charge_read(counts[at])
                 offsets = [

@@ -1,9 +1,13 @@
 """``BlockMap``: the ordered map behind hashes, sets, sorted sets and streams.
 
-    FF name FE value        one element of a block; a block is not sorted
+    FF name FE value        one element of a block
 
-An inline map returns ``names`` and ``flat_items`` in insertion order. All other methods see the
-names in byte order.
+Each block covers a range of names, but the elements within a block are not sorted. The *rank* of a
+name is its index in the byte order of all names. *Encoded* names and values are escaped, as they
+are in a block (``kvstore/data/engine/collection.py``).
+
+``names`` and ``flat_items`` return the elements in storage order, which for an inline map is
+insertion order. The methods that take ranks or ranges use byte order.
 """
 
 from __future__ import annotations
@@ -36,21 +40,23 @@ from kvstore.data.engine.collection import (
 from kvstore.protocol.replies import concatenated
 
 VALUE_MARK: Final = b"\xfe"
-_FIND_COST: Final = 300  # blocks whose counts are added up in the time that one rank is found
+# Finding one rank takes as long as summing the element counts of this many blocks.
+_FIND_COST: Final = 300
 _FIRST_SLICE_NAMES: Final = 64
-_RANK_COST: Final = 50  # elements that are read in the time that one ``rank`` takes
-_SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks for
+_RANK_COST: Final = 50  # one call of ``rank`` takes as long as reading this many elements
+_SCANNED_BYTES_MAX: Final = 256 * 1024  # the limit of one scan step, whatever its COUNT is
 Pair = tuple[bytes, bytes]
-_FIRST: Final = itemgetter(0)  # names alone compare in a third of the time of pairs
+_FIRST: Final = itemgetter(0)  # sorting by name is three times as fast as comparing pairs
 _FILL_SLICE: Final = 1000  # elements that ``fill`` encodes at once
-_SORTED_BLOCKS_MAX: Final = 64  # of which the sorted names are cached: 4 MB at worst
+_SORTED_BLOCKS_MAX: Final = 64  # blocks whose sorted names are cached: 4 MB at worst
 
 
 class BlockMap(BlockCollection):
     """An ordered map of bytes to bytes. A lookup's cost hardly depends on the size."""
 
     _fill_factor = MAP_FILL_FACTOR
-    # A first block, and its encoded names, the lowest last: a queue pops one after the other.
+    # A cache of the first block and its encoded names, sorted from highest to lowest. It speeds up
+    # queues, which remove the lowest name again and again.
     _head: tuple[bytes, list[bytes]] | None = None
 
     def __contains__(self, name: bytes) -> bool:
@@ -83,7 +89,7 @@ class BlockMap(BlockCollection):
         return unescape(old_value) if ESCAPE in old_value else old_value
 
     def add(self, name: bytes, value: bytes = b"") -> None:
-        """Like ``put``, for a name that is not there. Its block is not searched."""
+        """Add a name that must not exist yet. Faster than ``put``, which searches for it first."""
         at, block, mark = self._locate(name)
         self._write(at, block + (mark + escape(value) if value else mark), 1)
 
@@ -92,7 +98,7 @@ class BlockMap(BlockCollection):
         return self.pop(name) is not None
 
     def pop(self, name: bytes) -> bytes | None:
-        """Remove a name; its value, or None if the name was not there."""
+        """Remove a name and return its value, or None if the name was not there."""
         at, block, mark = self._locate(name)
         before, found, rest = block.partition(mark)
         if not found:
@@ -102,11 +108,11 @@ class BlockMap(BlockCollection):
         return unescape(value) if ESCAPE in value else value
 
     def first_name(self) -> bytes:
-        """The lowest name. There has to be one."""
+        """Return the lowest name. The map must not be empty."""
         return unescape(self._sorted_head()[1][-1])
 
     def remove_first(self) -> None:
-        """Remove the lowest name. There has to be one."""
+        """Remove the lowest name. The map must not be empty."""
         block, names = self._sorted_head()
         before, _, rest = block.partition(ELEMENT_MARK + names.pop() + VALUE_MARK)
         _, end, after = rest.partition(ELEMENT_MARK)
@@ -121,7 +127,8 @@ class BlockMap(BlockCollection):
             return head
         head = block, _names(block)
         head[1].sort(reverse=True)
-        self._head = head if len(block) <= INLINE_BYTES_MAX else None  # it may outlive the block
+        # Do not cache a large block, because the cache may keep it alive after it is replaced.
+        self._head = head if len(block) <= INLINE_BYTES_MAX else None
         return head
 
     def put_all(self, pairs: Iterable[Pair]) -> int:
@@ -145,7 +152,7 @@ class BlockMap(BlockCollection):
 
     def fill(self, pairs: Iterable[Pair]) -> None:
         """Replace the contents with ``pairs``. Faster than ``put`` for each."""
-        # No list of pairs here and below: the garbage collector would look at each of them.
+        # This method avoids lists of pairs, because the garbage collector would visit each tuple.
         raw = dict(pairs)
         self.clear()
         if len(raw) <= INLINE_BYTES_MAX:
@@ -153,7 +160,8 @@ class BlockMap(BlockCollection):
             if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
                 self.part = encode_block(b"", elements)
                 return
-        # Escaping keeps the order. Each slice is replaced, so that only one of them is there twice.
+        # Escaping preserves order, so the names can be sorted first. They are then encoded in
+        # place, a slice at a time, so that only one slice is in memory twice.
         elements = sorted(raw)
         for start in range(0, len(elements), _FILL_SLICE):
             part = slice(start, start + _FILL_SLICE)
@@ -162,7 +170,7 @@ class BlockMap(BlockCollection):
         self._rebuild_in_blocks(elements)
 
     def extend(self, pairs: Sequence[Pair]) -> None:
-        """Add pairs that are in order, and follow all present names. Faster than ``put_all``."""
+        """Append sorted pairs whose names follow all present names. Faster than ``put_all``."""
         if (directory := self._directory) is None:
             self.put_all(pairs)
             return
@@ -178,7 +186,7 @@ class BlockMap(BlockCollection):
     # ---- Many names, block by block ----
 
     def get_all(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The values of the names that exist."""
+        """Return a dict with the value of each of these names that exists."""
         names = [*dict.fromkeys(names)]
         self._blocks.charge_read(SINGLE_READ_COST * len(names))
         if len(names) <= FEW_NAMES_MAX:
@@ -190,7 +198,7 @@ class BlockMap(BlockCollection):
         return _unescape_found(found, names, encoded)
 
     def values_of(self, names: Sequence[bytes]) -> list[bytes | None]:
-        """``get`` for each name."""
+        """Return the value of each name, or None for a missing name."""
         if len(names) <= _LINEAR_SEARCH_MAX:
             return [*map(self.get, names)]
         names, directory = escape_all(names), self._directory
@@ -214,7 +222,10 @@ class BlockMap(BlockCollection):
         return _unescape_found(self._pop_encoded(encoded), names, encoded)
 
     def remove_existing(self, names: Sequence[bytes]) -> None:
-        """Like ``remove_all``, for distinct names that all exist. A block that they fill is not parsed."""
+        """Remove distinct names that are all known to exist.
+
+        This is faster than ``remove_all``, because a block that loses all its names is not parsed.
+        """
         if len(names) <= FEW_NAMES_MAX:
             self.remove_all(names)
             return
@@ -251,7 +262,7 @@ class BlockMap(BlockCollection):
         return _unescape_found(self._put_encoded(encoded, pairs.values()), names, encoded)
 
     def _put_encoded(self, names: Sequence[bytes], values: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Set distinct encoded names; returns the old values of those that existed, encoded."""
+        """Set distinct, escaped names. Return the escaped old values of those that existed."""
         new = dict(zip(names, escape_all([*values]), strict=True))
         found: dict[bytes, bytes] = {}
         written = {}
@@ -267,7 +278,7 @@ class BlockMap(BlockCollection):
     def _group_by_block(
         self, names: Sequence[bytes]
     ) -> Iterator[tuple[int, bytes, Sequence[bytes]]]:
-        """Group sorted, encoded names by block: (block index, block, names)."""
+        """Yield (block index, block, names in that block) for sorted, escaped names."""
         if (directory := self._directory) is None:
             yield 0, self.part, names
             return
@@ -287,7 +298,11 @@ class BlockMap(BlockCollection):
     # ---- Random sampling ----
 
     def sample(self, ranks: Iterable[int]) -> list[Pair]:
-        """One distinct pair per rank, in storage order within a block. Faster than ``at_ranks``."""
+        """Return a different pair for each different rank, for random sampling.
+
+        This is faster than ``at_ranks`` because it does not sort the blocks. So a pair need not be
+        the one that has that rank in name order.
+        """
         if self._directory is None:
             return self.at_ranks(ranks)
         ranks = [*ranks]
@@ -312,10 +327,10 @@ class BlockMap(BlockCollection):
             blocks.setdefault(at, []).append(index)
         found, written = [], {}
         for at, indexes in blocks.items():
-            if len(indexes) == 1:  # take only the beginning apart
+            if len(indexes) == 1:  # split the block only as far as this element
                 block, index = self._block(at), 1 + indexes[0]
                 found.append(block.split(ELEMENT_MARK, index + 1)[index])
-                # No other one has this name.
+                # Names are unique, so this can only match the chosen element.
                 block = block.replace(ELEMENT_MARK + found[-1], b"", 1)
                 written[at] = block, self._count(at) - 1
                 continue
@@ -328,13 +343,16 @@ class BlockMap(BlockCollection):
     # ---- Iteration ----
 
     def flat_items(self) -> list[bytes]:
-        """All names and values, alternating."""
+        """Return all names and values in one list: name, value, name, value, ..."""
         if self._directory is None:
             return _flat_items(self.part)
         return concatenated(self.flat_item_chunks())
 
     def flat_item_chunks(self) -> Iterator[list[bytes]]:
-        """Like ``flat_items``, in one list per reply chunk: see ``Blocks.build_reply``."""
+        """Yield all names and values, alternating, in one list for each chunk of a reply.
+
+        See ``Blocks.build_reply``.
+        """
         if self._directory is None:
             yield _flat_items(self.part)
             return
@@ -347,7 +365,10 @@ class BlockMap(BlockCollection):
         yield found
 
     def flat_items_by_block(self) -> Iterator[list[bytes]]:
-        """Like ``flat_items``, in one list per block, which takes little memory and frees the GIL."""
+        """Yield all names and values, alternating, in one list for each block.
+
+        This needs little memory, and lets other threads get the GIL between blocks.
+        """
         if self._directory is None:
             yield _flat_items(self.part)
             return
@@ -356,17 +377,20 @@ class BlockMap(BlockCollection):
             yield _flat_items(self._block(at))
 
     def iter_names(self) -> Iterator[bytes]:
-        """Like ``names``, without holding all of them."""
+        """Iterate over all names, decoding one block at a time."""
         return chain.from_iterable(flat[::2] for flat in self.flat_items_by_block())
 
     def block_names(self) -> Iterable[tuple[bytes, int]]:
-        """For each block, an encoded name that lies in or just before it, and its element count."""
+        """Return a pair for each block: an escaped name that marks its position, and its length.
+
+        The name is the block's boundary. For an inline map it is the name of the first element.
+        """
         if self._directory is not None:
             return zip(self._directory.boundaries, self._directory.counts, strict=True)
         return [(_element_name(self.part[1:]), len(self))] if self.part else []
 
     def name_slices(self) -> Iterator[list[bytes]]:
-        """All names, in slices that double in size. Only the slices that are taken cost anything."""
+        """Yield all names in order, in lists that double in size, so that stopping early is cheap."""
         start, size = 0, _FIRST_SLICE_NAMES
         while start < len(self):
             yield self.names_between(start, start + size)
@@ -378,7 +402,7 @@ class BlockMap(BlockCollection):
     # ---- By rank ----
 
     def rank(self, name: bytes) -> int:
-        """How many names come before this one, whether it is there or not."""
+        """Return how many names sort before ``name``, which need not exist."""
         name = escape(name)
         at = self._block_index(name)
         before = self._directory.count_before(at) if self._directory is not None else 0
@@ -434,10 +458,11 @@ class BlockMap(BlockCollection):
     # ---- Scanning ----
 
     def scan(self, position: int, count: int) -> tuple[list[Pair], int]:
-        """One scan step: at least ``count`` pairs, and the next cursor (0 at the start and the end).
+        """Do one step of a scan. Return the pairs found and the next cursor, which is 0 at the end.
 
-        A name that exists throughout the scan is returned by some step. A step returns fewer than
-        ``count`` pairs if they exceed _SCANNED_BYTES_MAX.
+        A scan starts with the cursor 0. A name that exists throughout the scan is returned by some
+        step. A step returns at least ``count`` pairs, unless it reaches the end or
+        _SCANNED_BYTES_MAX.
         """
         if self._directory is None:
             flat, position = self.flat_items(), 0
@@ -449,7 +474,9 @@ class BlockMap(BlockCollection):
         assert self._directory is not None
         flat: list[bytes] = []
         size_bytes = 0
-        keys = self._directory.by_age  # elements only ever move to a newer block
+        # Visit the blocks from oldest to newest. Splits and merges only move elements to newer
+        # blocks, so the scan misses none.
+        keys = self._directory.by_age
         at = bisect_left(keys, position, key=block_number_of)
         while at < len(keys) and len(flat) < 2 * count and size_bytes < _SCANNED_BYTES_MAX:
             block = self._blocks.get(keys[at])
@@ -464,7 +491,11 @@ class BlockMap(BlockCollection):
     # ---- Blocks ----
 
     def _locate(self, name: bytes) -> tuple[int, bytes, bytes]:
-        """The index and the bytes of a name's block, and how the name's element begins there."""
+        """Find the block in which a name belongs.
+
+        Return the block's index, the block, and the bytes with which the name's element would
+        begin.
+        """
         if not name.isascii():
             name = escape(name)
         mark, directory = ELEMENT_MARK + name + VALUE_MARK, self._directory
@@ -489,18 +520,24 @@ class BlockMap(BlockCollection):
         directory = self._directory
         assert directory is not None
         elements, bytes_max = self._sorted_elements(block), BLOCK_BYTES_MAX * self._fill_factor
-        if at < len(directory.keys) - 1:  # as many in each: the last one would stay small
+        # Unless this is the map's last block, split it into equal parts. Otherwise the final part
+        # would be small, and stay small.
+        if at < len(directory.keys) - 1:
             parts = -(-len(block) // bytes_max)
             bytes_max = min(len(block) / parts + len(block) / len(elements), BLOCK_BYTES_MAX)
         groups = [*group_by_size(elements, bytes_max)]
         _, *firsts = self._initial_boundaries(groups)
         if firsts and firsts[0] <= directory.boundaries[at]:
-            # The block also has names from before its first boundary.
+            # The first block also holds names below its own boundary. Lower that boundary, so that
+            # it stays below the boundary of the next block.
             directory.boundaries[at] = b""
         return encode_blocks((directory.boundaries[at], *firsts), groups)
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """The shortest prefix of the name in ``after`` that sorts after the name in ``before``."""
+        """Return the boundary for a new block between the elements ``before`` and ``after``.
+
+        It is the shortest prefix of the name of ``after`` that sorts above the name of ``before``.
+        """
         if before is None:
             return b""
         before, after = _element_name(before), _element_name(after)
@@ -511,8 +548,9 @@ class BlockMap(BlockCollection):
 class MapSlice(BlockMap):
     """A read-only view of a map, whose iteration yields only the names in [start, stop).
 
-    Both are encoded; a ``stop`` of None is the end. Its length and size are those of the blocks
-    that overlap the range. Lookups see the whole map.
+    ``start`` and ``stop`` are escaped names, and a ``stop`` of None means the end of the map. The
+    view's length and size are estimates: they include the whole of each block that overlaps the
+    range. Lookups by name see the whole map.
     """
 
     def __init__(self, whole: BlockMap, start: bytes, stop: bytes | None) -> None:
@@ -552,29 +590,31 @@ def _pairs_in_order(block: bytes) -> list[Pair]:
     return sorted(zip(flat[::2], flat[1::2], strict=True), key=_FIRST)
 
 
-# More names than this are looked up in a dict of the block. Fewer are searched from its end, which
-# compares a name's first byte first, and so is twice as fast if names have a prefix in common.
+# To look up more names than this in one block, the block is parsed into a dict. Fewer names are
+# searched for one by one. That search runs backwards, which is twice as fast if the names share a
+# prefix, because it compares the first byte of the pattern first.
 _LINEAR_SEARCH_MAX: Final = 8
 
 
 def _pairs_of(block: bytes, names: Sequence[bytes]) -> Iterator[Pair]:
-    """The decoded pairs for encoded names that a block has."""
+    """Return the unescaped (name, value) pairs for these escaped names, which are in the block."""
     found: dict[bytes, bytes] = {}
     _get_from_block(block, names, found)
     return ((unescape(name), unescape(value)) for name, value in found.items())
 
 
 def _parse_block_to_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
-    """The boundary of a block, and its encoded names with their values."""
+    """Return a block's boundary, and a dict of its names and values, both still escaped."""
     if block.count(VALUE_MARK) == block.count(ELEMENT_MARK):
         first, *flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
         return first, dict(zip(flat[::2], flat[1::2], strict=True))
-    first, *elements = block.split(ELEMENT_MARK)  # the values have parts, as those of streams do
+    # The values themselves contain VALUE_MARK, as the entries of a stream do.
+    first, *elements = block.split(ELEMENT_MARK)
     return first, dict([element.split(VALUE_MARK, 1) for element in elements])
 
 
 def _get_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -> None:
-    """Put the values of the names that a block has into ``found``."""
+    """Look up names in a block, and add each that exists to ``found``, with its value."""
     if len(names) > _LINEAR_SEARCH_MAX:
         _, values = _parse_block_to_dict(block)
         found.update({name: values[name] for name in names if name in values})
@@ -586,7 +626,7 @@ def _get_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 
 
 def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -> bytes:
-    """Like ``_get_from_block``; returns the block without the names."""
+    """Return the block without these names. Each removed name and value is added to ``found``."""
     if len(names) > _LINEAR_SEARCH_MAX:
         first, values = _parse_block_to_dict(block)
         if values.keys() == {*names}:
@@ -603,7 +643,10 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 
 
 def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
-    """The block without these names, which it has. No value may have parts."""
+    """Return the block without these names, all of which must be in it.
+
+    No value in the block may contain VALUE_MARK, as the entries of a stream do.
+    """
     if len(names) <= _LINEAR_SEARCH_MAX:
         return _pop_from_block(block, names, {})
     is_removed = map({*names}.__contains__, _names(block))
@@ -614,7 +657,10 @@ def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
 def _upsert_in_block(
     block: bytes, names: Sequence[bytes], new: Mapping[bytes, bytes], found: dict[bytes, bytes]
 ) -> bytes:
-    """Like ``_get_from_block``; returns the block with the names set to their new values."""
+    """Return the block with these names set to their values in ``new``.
+
+    The old values of the names that existed are added to ``found``.
+    """
     if len(names) > _LINEAR_SEARCH_MAX:
         first, values = _parse_block_to_dict(block)
         found.update({name: values[name] for name in names if name in values})
@@ -657,8 +703,8 @@ def _sorted_names(block: bytes) -> Sequence[bytes]:
     return _cached_sorted_names(block) if len(block) <= INLINE_BYTES_MAX else sorted(_names(block))
 
 
-# A range is found by two ranks and then read, most often all in one block. The cache is keyed by the
-# block's bytes, so it is never stale.
+# A range query computes two ranks and then reads the range, usually all in the same block. This
+# cache saves sorting that block three times. Its key is the block's content, so it is never stale.
 @lru_cache(maxsize=_SORTED_BLOCKS_MAX)
 def _cached_sorted_names(block: bytes) -> Sequence[bytes]:
     return tuple(sorted(_names(block)))
@@ -669,7 +715,8 @@ def _names(block: bytes) -> list[bytes]:
     flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
     if len(flat) == 1 + 2 * block.count(ELEMENT_MARK):
         return flat[1::2]
-    return [*map(_element_name, block.split(ELEMENT_MARK)[1:])]  # the values have parts
+    # The values themselves contain VALUE_MARK, as the entries of a stream do.
+    return [*map(_element_name, block.split(ELEMENT_MARK)[1:])]
 
 
 def _flat_items(block: bytes) -> list[bytes]:
@@ -678,6 +725,6 @@ def _flat_items(block: bytes) -> list[bytes]:
 
 
 def _encode_elements(names: Sequence[bytes], values: Mapping[bytes, bytes]) -> list[bytes]:
-    """The elements for these names, as blocks hold them."""
+    """Encode each name with its value, in the form in which a block stores them."""
     pairs = zip(escape_all(names), escape_all([*map(values.__getitem__, names)]), strict=True)
     return [*map(VALUE_MARK.join, pairs)]

@@ -23,7 +23,7 @@ from kvstore.protocol.replies import ChunkedBytes, Reply
 
 # Redis' own limit for a string (proto-max-bulk-len).
 VALUE_BYTES_MAX: Final = 512 * 1024 * 1024
-_ZEROS: Final = bytes(STRING_CHUNK_BYTES)  # all chunks of padding are this one object
+_ZEROS: Final = bytes(STRING_CHUNK_BYTES)  # shared by all chunks of padding, to save memory
 
 
 class LongString:
@@ -34,7 +34,7 @@ class LongString:
         self._pointer = pointer
         self._size = string_length(pointer)
         self._changed: dict[int, bytes] = {}
-        self._saved: dict[int, bytes] = {}  # the chunks that were looked up
+        self._saved: dict[int, bytes] = {}  # a cache of the stored chunks, by number
 
     def __len__(self) -> int:
         return self._size
@@ -48,7 +48,8 @@ class LongString:
             offset = first * STRING_CHUNK_BYTES
             return self._chunk(first)[start - offset : end - offset]
         chunks = [*map(self._chunk, range(first, last + 1))]
-        # Cut before joining: a slice of the result would be a second copy, made with the GIL held.
+        # Trim the end chunks before joining. Slicing the result would copy all the data a second
+        # time, with the GIL held.
         chunks[-1] = chunks[-1][: end - last * STRING_CHUNK_BYTES]
         chunks[0] = chunks[0][start - first * STRING_CHUNK_BYTES :]
         return b"".join(chunks)
@@ -78,7 +79,7 @@ class LongString:
 
     @property
     def is_changed(self) -> bool:
-        """Whether there is something to save."""
+        """Whether any buffered write differs from the stored string."""
         return any(block != self._saved_chunk(number) for number, block in self._changed.items())
 
     def save(self) -> bytes:
@@ -100,7 +101,7 @@ class LongString:
 
 
 class _NewLongString(LongString):
-    """An inline string, or a missing one, that grows long. It has no blocks yet."""
+    """A string that is growing too long to be stored inline. It has no stored blocks yet."""
 
     def __init__(self, value: bytes) -> None:
         self._size = len(value)
@@ -115,13 +116,13 @@ class _NewLongString(LongString):
 
 
 def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
-    """The string that a key holds, to read parts of it. Raises WrongTypeError."""
+    """Return a key's string in a form that can be sliced, or None. Raises WrongTypeError."""
     value = keys.get(key)
     return as_string(keys, value) if isinstance(value, str) else value
 
 
 def as_string(keys: Keyspace, value: Value) -> bytes | LongString:
-    """A stored value as a string, to read parts of it. Raises WrongTypeError."""
+    """Return a stored string value in a form that can be sliced. Raises WrongTypeError."""
     if isinstance(value, bytes):
         return value
     if type_of(value) is not LONG_STRING:
@@ -130,9 +131,10 @@ def as_string(keys: Keyspace, value: Value) -> bytes | LongString:
 
 
 def string_reply(keys: Keyspace, value: Value | None) -> Reply:
-    """The string that a key holds, for the client. Raises WrongTypeError.
+    """Return a stored string value as a reply. Raises WrongTypeError.
 
-    Nothing is copied, and no later change shows.
+    The reply shares the string's immutable chunks, so it needs no copy, and later writes do not
+    affect it.
     """
     return ChunkedBytes(keys.string_chunks(value)) if isinstance(value, str) else value
 
@@ -141,9 +143,10 @@ def string_reply(keys: Keyspace, value: Value | None) -> Reply:
 
 
 def edit_string(keys: Keyspace, key: bytes, length_min: int = 0) -> bytearray | LongString:
-    """A key's string, or an empty one, for editing. ``save_string`` stores it.
+    """Return a key's string for editing, padded with zeros to ``length_min``.
 
-    It is padded with zeros to ``length_min``. Raises OutOfMemoryError if these do not fit.
+    A missing key counts as an empty string. Pass the result to ``save_string`` to store it. Raises
+    OutOfMemoryError if the padding does not fit.
     """
     value = find_string(keys, key) or b""
     keys.require_memory(length_min - len(value))
@@ -168,9 +171,10 @@ def save_string(keys: Keyspace, key: bytes, value: bytearray | LongString, event
 def build_string(
     keys: Keyspace, key: bytes, length: int, chunk_at: Callable[[int, int], bytes]
 ) -> None:
-    """Set a key to a new string, of which ``chunk_at(start, size)`` makes one chunk at a time.
+    """Set a key to a new string of ``length`` bytes, which is built one chunk at a time.
 
-    Raises OutOfMemoryError if it does not fit.
+    ``chunk_at(start, size)`` returns each chunk. Raises OutOfMemoryError if the string does not
+    fit.
     """
     keys.require_memory(length)
     starts = range(0, length, STRING_CHUNK_BYTES)
@@ -179,6 +183,6 @@ def build_string(
 
 
 def check_string_size_limit(length_bytes: int) -> None:
-    """Raises BadRequestError if no value may be this long."""
+    """Raise BadRequestError if a string of this length exceeds Redis' size limit."""
     if length_bytes > VALUE_BYTES_MAX:
         raise BadRequestError("string exceeds maximum allowed size (proto-max-bulk-len)")

@@ -1,14 +1,16 @@
 """Block storage for large values, so that a write costs in proportion to what it changes.
 
-A *block* holds neighbouring elements of a collection, or a chunk of a long string. All blocks of a
-store are rows of one table. A value has a *pointer* to its blocks: an id that is never reused. In
-memory each value's blocks have their own dict, so deleting a value takes constant time.
+The package's docstring explains blocks, pointers and directories. On disk, the blocks of all values
+are rows of one table. A pointer holds the value's id, which is never reused, and the key of each
+block begins with that id. In memory each value's blocks have their own dict, so deleting a value
+takes constant time.
 
-Rule 1: blocks are immutable. A save in flight, and a reply being sent, keep the blocks that were
-replaced.
-Rule 2: which elements share a block must be deterministic, like all replicated state. So it may
-depend on nothing but the blocks as they are saved. A collection's block begins with its *boundary*:
-the lowest name that belongs in it.
+Rule 1: blocks are immutable. So a save or a reply that is in progress can keep using a block that a
+write has replaced.
+
+Rule 2: all nodes must put the same elements into the same block. So that choice may depend only on
+the blocks as they are saved, and not on anything that a restart loses. For that reason a
+collection's block begins with its *boundary*: the lowest name that belongs in it.
 
 ``kvstore/data/engine/block_map.py`` and ``kvstore/data/engine/block_list.py`` define the contents
 of a block. The caller holds the store lock.
@@ -51,19 +53,22 @@ _COLLECTION: Final = b"\0"
 _STRING: Final = b"\1"
 ELEMENT_MARK: Final = b"\xff"
 
-_COLLECTION_POINTER: Final = struct.Struct(">cQ")  # its id
-_STRING_POINTER: Final = struct.Struct(">cQQ")  # its id, and its length
-# Keys of blocks: the id in the pointer, and the number of the block. They differ in length.
+_COLLECTION_POINTER: Final = struct.Struct(">cQ")  # first byte, value id
+_STRING_POINTER: Final = struct.Struct(">cQQ")  # first byte, value id, string length
+# A block's key is the id of its value, followed by the block's number. The keys of collections and
+# of strings differ in length, which is how ``Blocks.load`` tells them apart.
 _BLOCK_KEY: Final = struct.Struct(">QQ")
 _CHUNK_KEY: Final = struct.Struct(">QI")
 _ID_BYTES: Final = 8
-_LAST_ID: Final = b""  # the row that counts ids
-_VERSION: Final = 1  # of all rows: a block needs none
-NO_LIMIT: Final = inf  # however much is taken from it
-_DELETION_COST: Final = 50  # keys that are filtered in the time that deleting one from a list takes
-_LAZY_BLOCKS_MIN: Final = 1000  # a collection with fewer is freed at once, in under a millisecond
+_LAST_ID: Final = b""  # the key of the row that stores the last allocated id
+_VERSION: Final = 1  # blocks have no versions, so all their rows get this one
+NO_LIMIT: Final = inf  # a read budget that never runs out
+# Deleting one key from a list takes as long as filtering this many keys.
+_DELETION_COST: Final = 50
+# A collection with fewer blocks is freed at once, which takes under a millisecond.
+_LAZY_BLOCKS_MIN: Final = 1000
 _RECENT_HASHES_MAX: Final = 500
-_MOVED_BLOCKS: Final = 200  # in one step of defragmentation
+_MOVED_BLOCKS: Final = 200  # blocks per step of defragmentation
 
 
 # A block's boundary, key and element count.
@@ -77,14 +82,14 @@ class ValueBlocks:
 
     def __init__(self, number: int, blocks: dict[bytes, bytes] | None = None) -> None:
         self.id = number
-        self.blocks = {} if blocks is None else blocks  # by their keys
-        # The sums of all blocks.
+        self.blocks = {} if blocks is None else blocks  # by block key
+        # ``hash`` and ``memory_bytes`` are sums over all blocks of the value.
         self.hash = sum(map(_hash, self.blocks.keys(), self.blocks.values()))
         self.memory_bytes = len(self.blocks) * BLOCK_OVERHEAD_BYTES
         self.memory_bytes += sum(map(len, self.blocks.values()))
 
     def all_keys(self) -> Sequence[bytes]:
-        """The block keys, in a sequence that outlives the value."""
+        """Return the keys of all blocks, in a sequence that stays valid after the value is deleted."""
         return list(self.blocks)
 
     def containers(self) -> list[Any]:
@@ -92,20 +97,24 @@ class ValueBlocks:
         return [self.blocks]
 
     def copy(self) -> ValueBlocks:
-        """A shallow copy, without the hash."""
+        """Return a shallow copy. Its ``hash`` is left at 0."""
         copy = ValueBlocks(self.id)
         copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
         return copy
 
     def moved(self) -> ValueBlocks:
-        """An equal value whose own objects are in new memory. It shares the blocks."""
+        """Return a copy in newly allocated memory, for defragmentation. It shares the blocks."""
         copy = self.copy()
         copy.id, copy.hash = move_int(self.id), move_int(self.hash)
         copy.memory_bytes = move_int(self.memory_bytes)
         return copy
 
     def move_blocks(self, start: int, stop: int) -> Originals:
-        """Move all of a string in the first slice: it has few chunks, and they stay where they are."""
+        """Copy a string's block keys and its last, short chunk to new memory, for defragmentation.
+
+        Return the replaced objects. Full chunks are too large to need moving, so the call with
+        ``start`` 0 does all the work.
+        """
         if start:
             return ()
         old = self.blocks
@@ -124,13 +133,14 @@ class BlockDirectory(ValueBlocks):
         infos: Sequence[BlockInfo] = (),
         blocks: dict[bytes, bytes] | None = None,
     ) -> None:
-        """``infos`` are in order."""
+        """``infos`` has the boundary, key and element count of each block, sorted by boundary."""
         super().__init__(number, blocks)
         self.boundaries: list[bytes] | PagedList[bytes] = [first for first, _, _ in infos]
         self.keys: list[bytes] | PagedList[bytes] = [key for _, key, _ in infos]
         self.counts: list[int] | PagedCounts = [count for _, _, count in infos]
-        self.count = sum(self.counts)  # of all elements
-        self.by_age: list[bytes] | PagedList[bytes] = sorted(self.keys)  # the oldest block first
+        self.count = sum(self.counts)  # the number of elements in the collection
+        # The block keys again, from the oldest block to the newest. Scans use this order.
+        self.by_age: list[bytes] | PagedList[bytes] = sorted(self.keys)
         self._page_long_lists()
 
     def _page_long_lists(self) -> None:
@@ -153,7 +163,10 @@ class BlockDirectory(ValueBlocks):
         return copy
 
     def move_blocks(self, start: int, stop: int) -> Originals:
-        """Move the blocks with indexes in [start, stop), with their keys and boundaries."""
+        """Copy the blocks in [start, stop), their keys and their boundaries to new memory.
+
+        This is a step of defragmentation. Return the replaced objects.
+        """
         keys, boundaries = self.keys[start:stop], self.boundaries[start:stop]
         blocks = [*map(self.blocks.pop, keys)]
         self.boundaries[start:stop] = map(move_bytes, boundaries)
@@ -164,15 +177,16 @@ class BlockDirectory(ValueBlocks):
         return (*keys, *boundaries, *in_arenas(blocks))
 
     def block_index(self, name: bytes) -> int:
-        """The index of the block for a name. The first block also takes names below its boundary."""
+        """Return the index of the block for a name. A name below all boundaries is in block 0."""
         if isinstance(self.boundaries, list):
             return (bisect_right(self.boundaries, name) or 1) - 1
         return (self.boundaries.bisect_right(name) or 1) - 1
 
     def update_block(self, key: bytes, info: BlockInfo | None, old_boundary: bytes) -> None:
-        """Insert or update a block's entry; with None, remove it.
+        """Insert or update the directory entry of a block, or remove it if ``info`` is None.
 
-        ``old_boundary`` says where to look for the entry. If it is wrong, all keys are searched.
+        ``old_boundary`` is a hint for finding the existing entry. If it is wrong, all keys are
+        searched.
         """
         if info is not None:
             at = self.block_index(info[0])
@@ -182,7 +196,8 @@ class BlockDirectory(ValueBlocks):
         age = count_up_to(self.by_age, key)
         if age and self.by_age[age - 1] == key:
             at = self.block_index(old_boundary)
-            # While the blocks of a merge arrive, two of them have the same boundary.
+            # The blocks of a merge are updated one at a time, so two entries can briefly have the
+            # same boundary.
             while at and self.keys[at] != key and self.boundaries[at - 1] == old_boundary:
                 at -= 1
             if self.keys[at] != key:
@@ -192,9 +207,10 @@ class BlockDirectory(ValueBlocks):
             self.insert_all([(count_up_to(self.boundaries, info[0]), info)])
 
     def insert_all(self, infos: Sequence[tuple[int, BlockInfo]]) -> None:
-        """Insert new blocks, which are in order and have consecutive numbers.
+        """Insert entries for new blocks, given as (index, info) in ascending order.
 
-        Each index refers to the directory before any insertion.
+        Each index refers to the directory as it was before the call. The blocks must have
+        consecutive block numbers.
         """
         new_keys: list[bytes] = []
         for index, neighbours in groupby(infos, itemgetter(0)):
@@ -233,28 +249,29 @@ class BlockDirectory(ValueBlocks):
         return self.counts[at]
 
     def count_before(self, at: int) -> int:
-        """How many elements the blocks before this one have."""
+        """Return the number of elements in all blocks before index ``at``."""
         counts = self.counts
         return sum(counts[:at]) if isinstance(counts, list) else counts.sum_before(at)
 
     def find(self, index: int) -> tuple[int, int]:
-        """The block that has the element with this index, and the element's index there."""
+        """Return (block index, index within that block) for the element at ``index``."""
         return find_rank(self.counts, index, self.count)
 
     def locate_ranks(self, indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
-        """``find`` for many of them: all blocks are added up first."""
+        """Like ``find`` for many indexes. It sums the counts of all blocks once, and then bisects."""
         ends = [0, *accumulate(self.counts)]
         for index in indexes:
             at = bisect_right(ends, index) - 1
             yield at, index - ends[at]
 
 
-_ALL: Final = 2**62  # as many elements as there are
+_ALL: Final = 2**62  # a chunk size that no reply reaches
 REPLY_CHUNK_MAX: Final = 1000
 SORT_CHUNK_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
-_HEAP_SHARE: Final = 50  # a heap finds fewer than one in so many items faster than a sort
-SINGLE_READ_COST: Final = 10  # elements that are read in bulk in the time of one lookup
-_DECODED_BYTES: Final = 256  # of a long element, that take as long as one short element
+# A heap is faster than a full sort if the limit is less than 1/_HEAP_SHARE of the items.
+_HEAP_SHARE: Final = 50
+SINGLE_READ_COST: Final = 10  # one lookup takes as long as reading this many elements in bulk
+_DECODED_BYTES: Final = 256  # decoding this many bytes takes as long as one short element
 
 
 class LongReadError(Exception):
@@ -264,26 +281,32 @@ class LongReadError(Exception):
 class Blocks:
     """The blocks of all values."""
 
-    is_partial = False  # a cache of some values
+    # True if this object holds the blocks of only some values, as in the script worker's cache or
+    # in a dry run.
+    is_partial = False
 
     def __init__(self, number: int) -> None:
-        """``number`` is their table number, after those of the databases."""
+        """``number`` is the number of the on-disk table that holds the blocks."""
         self.hash = 0  # the sum of all blocks' hashes
         self.memory_bytes = 0
         self.dirty: DirtyTracker[bytes] = DirtyTracker(Table.KEY, number)
-        # How many elements a command may yet read. To read more raises LongReadError.
+        # How many more elements the running command may read before it gets LongReadError.
         self.read_budget = NO_LIMIT
-        self.memory_guard = MemoryGuard()  # how much a command may create
-        self.lazy_free = LazyFree()  # a store sets that of its node
-        # How many elements go into one chunk of a reply: see ``ChunkedList``.
+        self.memory_guard = MemoryGuard()  # limits the memory that a command may allocate
+        self.lazy_free = LazyFree()  # a store replaces this with its node's instance
+        # The most elements in one chunk of a reply (``ChunkedList``). Only snapshots set a limit.
         self.reply_chunk_max = _ALL
-        # A cache for ``Keyspace.open``, by name. Invariant: no collection has got or lost its
-        # directory since they were opened. They refer to this object, so clear them to free it.
+        # The cache of ``Keyspace.open``, by key name. It is cleared whenever a collection gets or
+        # loses its blocks. The entries refer back to this object, so it is freed promptly only if
+        # they are cleared first.
         self.open_keys: dict[bytes, OpenKey] = {}
-        self.open_name_bytes_max = OPEN_NAME_BYTES_MAX  # -1: no key stays open
-        # The hashes of blocks that were written lately, by key: most are soon written again.
+        # Keys with longer names are not cached in ``open_keys``; -1 disables the cache.
+        self.open_name_bytes_max = OPEN_NAME_BYTES_MAX
+        # The hashes of recently written blocks, by block key. Most of these blocks are soon written
+        # again, and then their old hash need not be computed.
         self._recent_hashes: dict[bytes, int] = {}
-        # By id. 0 has the row that counts ids. Collections have a ``BlockDirectory``.
+        # The blocks of each value, by value id. A collection has a ``BlockDirectory`` here. The id
+        # 0 holds only the row that stores the last allocated id.
         self._rows: dict[int, ValueBlocks] = {0: ValueBlocks(0)}
 
     def __iter__(self) -> Iterator[bytes]:
@@ -297,8 +320,11 @@ class Blocks:
         self.write(self._rows[value_id_of(key)], key, block)
 
     def read(self, directory: BlockDirectory, at: int) -> bytes:
-        """The block at index ``at``. Raises LongReadError: long elements count by their bytes."""
-        if self.read_budget == NO_LIMIT:  # as for every write
+        """Return the block at index ``at``.
+
+        An oversized block is charged to the read budget by its size, which may raise LongReadError.
+        """
+        if self.read_budget == NO_LIMIT:  # always true for a write
             return directory.blocks[directory.keys[at]]
         block = directory.blocks[directory.keys[at]]
         if len(block) > BLOCK_BYTES_MAX:
@@ -306,12 +332,12 @@ class Blocks:
         return block
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
-        """Add a block to those of a value, or replace it."""
+        """Add or replace one block of the value ``rows``, and update the hash and the memory count."""
         old, recent = rows.blocks.get(key), self._recent_hashes
         if self.dirty.touch(key) and old is not None:
             self.dirty.count_dirty(BLOCK_OVERHEAD_BYTES + len(old))
         if old is None:
-            recent.pop(key, None)  # of an earlier block with this key
+            recent.pop(key, None)  # drop the hash of an earlier block that had this key
             change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
         else:
             old_hash, size_bytes = recent.get(key), len(block) - len(old)
@@ -320,7 +346,8 @@ class Blocks:
                 if len(recent) >= _RECENT_HASHES_MAX:
                     recent.clear()
             if size_bytes > 0 and len(added := block.removeprefix(old)) == size_bytes:
-                recent[key] = new_hash = crc32(added, old_hash)  # a CRC can be continued
+                # The write only appended bytes, so the CRC can continue from the old block's CRC.
+                recent[key] = new_hash = crc32(added, old_hash)
             else:
                 recent[key] = new_hash = crc32(block, crc32(key))
             change = new_hash - old_hash
@@ -331,7 +358,7 @@ class Blocks:
         self.hash += change
 
     def rewrite_all(self, directory: BlockDirectory, blocks: Mapping[bytes, bytes]) -> None:
-        """Like ``write`` for many blocks that exist, by key. Makes no call for each."""
+        """Replace many existing blocks, given by key. Faster than calling ``write`` for each."""
         self.dirty.count_dirty(memory_bytes_of(directory.blocks, self.dirty.touch_all([*blocks])))
         old, new = [*map(directory.blocks.__getitem__, blocks)], blocks.values()
         starts = [*map(crc32, blocks)]
@@ -367,17 +394,21 @@ class Blocks:
             self.lazy_free.add(release(rows.containers()))
 
     def drop_all(self) -> None:
-        """Delete the blocks of all values, without visiting them. Their ids stay used."""
+        """Delete the blocks of all values, without visiting them. Their ids are not reused."""
         self.open_keys.clear()
         self.lazy_free.add(_release_values([*self._rows.values()]))
         counter = ValueBlocks(0, self._rows[0].blocks.copy())
-        self._rows = {0: counter}  # a new dict: a flush in flight continues with the old one
+        # Use a new dict, because a flush that is in progress still reads the old one.
+        self._rows = {0: counter}
         self.hash, self.memory_bytes = counter.hash, counter.memory_bytes
         self.dirty.clear(())
         self.dirty.mark_new_rows_dirty(counter.blocks)
 
     def copy(self, part: bytes) -> bytes:
-        """Copy a value's part, with its blocks, for another key."""
+        """Copy the blocks that ``part`` points to, and return a pointer to the copy.
+
+        An inline part has no blocks, and is returned as it is.
+        """
         if part.startswith(_STRING):
             return self.new_chunked_string([*self.string_chunks(part)])
         if not part.startswith(_COLLECTION):
@@ -397,15 +428,18 @@ class Blocks:
     def charge_read(self, count: int) -> None:
         """Charge ``count`` elements to the read budget. Raises LongReadError if it runs out.
 
-        All reads of one command add up. An element that is looked up or examined singly counts as
-        SINGLE_READ_COST.
+        The budget covers all reads of one command. Callers charge SINGLE_READ_COST for an element
+        that they look up individually.
         """
         self.read_budget -= count
         if self.read_budget < 0:
             raise LongReadError
 
     def exceeds_read_budget(self, count: int) -> bool:
-        """Whether ``charge_read`` would raise. Only then may a command return a ``LazyReply``."""
+        """Return whether reading ``count`` elements would exceed the read budget.
+
+        A command may return a ``LazyReply`` only in that case.
+        """
         return count > self.read_budget
 
     def chunk_ranges(self, count: int) -> Iterator[tuple[int, int]]:
@@ -424,10 +458,10 @@ class Blocks:
         is_reversed: bool = False,
         limit: int | None = None,
     ) -> list[_T]:
-        """The items sorted, or the first ``limit`` of them.
+        """Return the items in sorted order, or only the first ``limit`` of them.
 
-        A sort holds the GIL. So on a snapshot this sorts chunks and merges them, which lets other
-        threads run.
+        A sort holds the GIL until it ends. Long reads run on a snapshot, and there this method
+        sorts chunks and merges them, so that other threads can run in between.
         """
         items = [*items]
         if limit is not None and limit < len(items) // _HEAP_SHARE:
@@ -445,7 +479,7 @@ class Blocks:
         ]
 
     def build_reply(self, parts: Iterator[Reply]) -> Reply:
-        """The reply made of these chunks. There is only one, unless this is a snapshot."""
+        """Combine the chunks of a reply. Only a read on a snapshot produces more than one chunk."""
         return next(parts) if self.reply_chunk_max == _ALL else ChunkedList(parts)
 
     def snapshot(self, parts: Iterable[bytes]) -> Blocks:
@@ -455,18 +489,25 @@ class Blocks:
         """
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
-        copy.open_name_bytes_max = -1  # so that it is freed without the garbage collector
+        # Cached open keys would form a reference cycle, which only the garbage collector frees.
+        copy.open_name_bytes_max = -1
         copy.add_copies(self, parts)
         return copy
 
     def add_copies(self, source: Blocks, parts: Iterable[bytes]) -> None:
-        """Add shallow copies of the blocks that these parts point to in ``source``. Counts no memory."""
+        """Copy the blocks that these parts point to from ``source``, shallowly.
+
+        The copies are not added to ``memory_bytes``.
+        """
         for part in filter(is_pointer, parts):
             rows = source._rows_of(part)
             self._rows[rows.id] = rows.copy()
 
     def overlay(self) -> Blocks:
-        """A writable table that counts the memory of all blocks, and has those of ``add_copies``."""
+        """Return a writable table for a dry run, with this table's memory count but no values.
+
+        ``add_copies`` adds the blocks of each value when the dry run needs them.
+        """
         overlay = Blocks(self.dirty.database)
         overlay.is_partial, overlay.open_name_bytes_max = True, -1
         overlay._rows[0], overlay.memory_bytes = self._rows[0].copy(), self.memory_bytes
@@ -479,11 +520,11 @@ class Blocks:
         return copy
 
     def size_bytes(self, part: bytes) -> int:
-        """The memory that the blocks behind a part take."""
+        """Return the memory of the blocks that ``part`` points to; 0 for an inline part."""
         return self._rows_of(part).memory_bytes if is_pointer(part) else 0
 
     def size_bytes_without(self, pointer: bytes, keys: Iterable[bytes]) -> int:
-        """``size_bytes`` without the blocks that have these keys; 0 if there is no such value."""
+        """Return the memory of a value's blocks, except those with these keys; 0 if it is gone."""
         rows = self._rows.get(value_id_of(pointer[1:]))
         return 0 if rows is None else rows.memory_bytes - memory_bytes_of(rows.blocks, keys)
 
@@ -497,7 +538,10 @@ class Blocks:
         return self.new_chunked_string(split_into_chunks(data))
 
     def new_chunked_string(self, chunks: Sequence[bytes]) -> bytes:
-        """Like ``new_string``, for chunks as ``split_into_chunks`` makes them. They are not copied."""
+        """Store a string that is already split as by ``split_into_chunks``. Return its pointer.
+
+        The chunks are not copied.
+        """
         number = self._new_id()
         pointer = _STRING_POINTER.pack(_STRING, number, sum(map(len, chunks)))
         self._rows[number] = rows = ValueBlocks(number)
@@ -517,7 +561,10 @@ class Blocks:
     # ---- Collections ----
 
     def new_collection(self) -> tuple[bytes, BlockDirectory]:
-        """A pointer for a collection, and its directory. It needs a block at once."""
+        """Create an empty collection, and return its pointer and its directory.
+
+        The caller must add a block right away, because a collection without blocks can't be saved.
+        """
         self.open_keys.clear()
         number = self._new_id()
         self._rows[number] = directory = BlockDirectory(number)
@@ -545,7 +592,7 @@ class Blocks:
         self.dirty.count_dirty(memory_bytes_of(directory.blocks, self.dirty.touch_all(keys)))
         blocks = [*map(directory.blocks.pop, keys)]
         size_bytes = sum(map(len, blocks)) + len(blocks) * BLOCK_OVERHEAD_BYTES
-        change = sum(map(crc32, blocks, map(crc32, keys)))  # ``_hash``, without its call
+        change = sum(map(crc32, blocks, map(crc32, keys)))  # ``_hash``, inlined
         directory.memory_bytes -= size_bytes
         self.memory_bytes -= size_bytes
         directory.hash -= change
@@ -555,7 +602,11 @@ class Blocks:
     # ---- Defragmentation ----
 
     def defragment(self) -> Iterator[Originals]:
-        """Move all values in steps. Between them the lock may be free, and values come and go."""
+        """Copy the blocks of all values to new memory, in steps. Yields the replaced objects.
+
+        The caller may release the store lock between steps, so values may be added or deleted
+        meanwhile.
+        """
         originals: list[object] = []
         for number in [*self._rows]:
             for start in itertools.count(0, _MOVED_BLOCKS):
@@ -568,7 +619,10 @@ class Blocks:
         yield tuple(originals)
 
     def _move_blocks(self, number: int, start: int) -> Originals:
-        """Move a slice of a value's blocks. Returns nothing if it has none from ``start`` on."""
+        """Copy up to _MOVED_BLOCKS blocks of the value with id ``number`` to new memory.
+
+        Return the replaced objects, or an empty tuple if the value has no blocks from ``start`` on.
+        """
         rows = self._rows.get(number)
         if rows is None or start >= len(rows.blocks):
             return ()
@@ -580,7 +634,8 @@ class Blocks:
         moved = rows.moved()
         self._rows[moved.id] = moved
         originals = moved.move_blocks(0, _MOVED_BLOCKS)
-        rows.blocks = {}  # its large blocks need not be kept
+        # The caller keeps the old object for a while. Do not let that keep large blocks alive.
+        rows.blocks = {}
         return (rows, *originals)
 
     # ---- Persistence ----
@@ -591,7 +646,7 @@ class Blocks:
         return self.dirty.begin_flush(partial(_row, self._rows, lost), self.memory_bytes, lost)
 
     def load(self, rows: Iterable[KeyRow]) -> None:
-        """Fill an empty table with what a flush has handed out. Raises ValueError for other rows."""
+        """Fill an empty table from saved rows. Raises ValueError if a row is not a valid block."""
         found: dict[int, dict[bytes, bytes]] = {}
         for key, _, _, block in rows:
             if type(block) is not bytes:
@@ -617,14 +672,17 @@ class Blocks:
 def _row(
     values: Mapping[int, ValueBlocks], lost: Mapping[int, Mapping[bytes, bytes]], key: bytes
 ) -> KeyRow | None:
-    """A row for the disk, which may be among those that were dropped just now."""
+    """Return a block as a row for the disk, or None if it does not exist.
+
+    ``lost`` has the blocks of the values that were deleted after the flush began.
+    """
     number = value_id_of(key)
     block = (values[number].blocks if number in values else lost.get(number, {})).get(key)
     return None if block is None else (key, _VERSION, 0, block)
 
 
 def memory_bytes_of(blocks: Mapping[bytes, bytes], keys: Iterable[bytes]) -> int:
-    """The memory of those blocks that have one of these keys."""
+    """Return the total memory of the blocks with these keys. Missing keys are ignored."""
     return sum(BLOCK_OVERHEAD_BYTES + len(blocks[key]) for key in keys if key in blocks)
 
 
@@ -642,13 +700,13 @@ def split_into_chunks(data: bytes) -> list[bytes]:
 
 
 def string_length(pointer: bytes) -> int:
-    """How many bytes the string has."""
+    """Return the length in bytes of the string that ``pointer`` refers to."""
     length: int = _STRING_POINTER.unpack(pointer)[2]
     return length
 
 
 def pointer_with_length(pointer: bytes, length: int) -> bytes:
-    """The pointer for when the string has become longer."""
+    """Return a copy of a string's pointer with a new length."""
     return _STRING_POINTER.pack(_STRING, _STRING_POINTER.unpack(pointer)[1], length)
 
 
@@ -661,12 +719,15 @@ def chunk_key(pointer: bytes, number: int) -> bytes:
 
 
 def boundary(block: bytes) -> bytes:
-    """The bytes before a block's first element. Raises ValueError if it has no element."""
+    """Return a block's boundary: the sort key that precedes its first element.
+
+    Raises ValueError if the block has no element.
+    """
     return block[: block.index(ELEMENT_MARK)]
 
 
 def is_pointer(part: bytes) -> bool:
-    """Whether a part of a value is a pointer to blocks, and not content."""
+    """Return whether a part of a value is a pointer to blocks, rather than inline content."""
     return part.startswith((_COLLECTION, _STRING))
 
 
@@ -686,12 +747,12 @@ def block_info(key: bytes, block: bytes) -> BlockInfo:
 
 
 def value_id_of(key: bytes) -> int:
-    """The id of the value that a block belongs to; 0 for the row that counts ids."""
+    """Return the id of the value that a block key belongs to; 0 for the row of the id counter."""
     return int.from_bytes(key[:_ID_BYTES])
 
 
 def block_number_of(key: bytes) -> int:
-    """A block's number. It tells which of two blocks is older."""
+    """Return the number in a block's key. A newer block has a higher number."""
     number: int = _BLOCK_KEY.unpack(key)[1]
     return number
 

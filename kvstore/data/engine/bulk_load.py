@@ -1,11 +1,12 @@
 """Bulk loading: builds a large collection in little more memory than it will take.
 
-As Python objects, short elements take ten times as much as in blocks. So a command that stores a
-result handles a *slice* of them at a time. The others wait, packed, in the sorted runs of an
-``ExternalSort``. Only when all are there, and fit, is the first block written.
+As Python objects, short elements take ten times as much memory as in blocks. So a command that
+stores a large result decodes only one *slice* of the elements at a time. The other elements wait in
+packed form, in the sorted runs of an ``ExternalSort``. The first block is written only when the
+whole result is known to fit into memory.
 
 Rule: the constants here decide which elements share a block, and which commands are refused. Like
-those of ``kvstore/data/engine/block_constants.py``, they change only with a new level.
+those of ``kvstore/data/engine/block_constants.py``, they may change only with a new cluster level.
 """
 
 from __future__ import annotations
@@ -28,22 +29,22 @@ from kvstore.version import BULK_LOAD_LEVEL
 
 _T = TypeVar("_T")
 
-DECODED_BYTES_MAX: Final = 1 << 20  # of the elements in one slice
-_PAGE_PAIRS: Final = 64  # of each run, so many are decoded at a time
-# A sixteenth of the elements takes about as much decoded as half of them in blocks. More partitions
-# would take longer, because each decodes all inline sources.
+DECODED_BYTES_MAX: Final = 1 << 20  # the memory of one slice of decoded elements
+_PAGE_PAIRS: Final = 64  # pairs per packed page; a merge decodes one page of each run at a time
+# With 16 partitions, one decoded partition takes about half as much memory as the whole result does
+# in blocks. More partitions would be slower, because each one decodes all inline sources again.
 _PARTITIONS_MAX: Final = 16
 _FIRST: Final = itemgetter(0)
 
 
 def is_large(keys: Keyspace, count: int, size_bytes: int) -> bool:
-    """Whether so many elements need bulk loading, and all members can do that."""
+    """Return whether a result of this size needs bulk loading, and the cluster level allows it."""
     is_known = keys.context.level >= BULK_LOAD_LEVEL
     return is_known and read_bytes(count, size_bytes) > DECODED_BYTES_MAX
 
 
 def slices(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_T]]:
-    """Split items into lists that each take about DECODED_BYTES_MAX."""
+    """Split items into lists that each take about DECODED_BYTES_MAX of memory."""
     part: list[_T] = []
     left_bytes, element_bytes = DECODED_BYTES_MAX, READ_ELEMENT_BYTES
     for item in items:
@@ -58,7 +59,7 @@ def slices(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_
 def split_if_large(
     keys: Keyspace, items: Iterable[_T], size_of: Callable[[_T], int]
 ) -> list[_T] | Iterator[list[_T]]:
-    """All items in one list; or their ``slices``, if they need bulk loading."""
+    """Return all items in one list, or an iterator of ``slices`` if they need bulk loading."""
     if keys.context.level < BULK_LOAD_LEVEL:
         return [*items]
     rest = slices(items, size_of)
@@ -67,7 +68,7 @@ def split_if_large(
 
 
 def require_to_load(keys: Keyspace, kept_bytes: int, temporary_bytes: int = 0) -> None:
-    """``Keyspace.require_memory`` for a bulk load, which also holds a slice and a copy of it."""
+    """Like ``Keyspace.require_memory``, plus room for the two slices that a bulk load holds."""
     keys.require_memory(kept_bytes, temporary_bytes + 2 * DECODED_BYTES_MAX)
 
 
@@ -78,9 +79,11 @@ def pair_bytes(pair: Pair) -> int:
 def partitions(
     keys: Keyspace, maps: Sequence[BlockMap], decoded: Sequence[BlockMap]
 ) -> Iterator[Sequence[BlockMap]]:
-    """Yield slices of all ``maps`` for one range of names after another; or the maps, if small.
+    """Split a set operation on ``maps`` into ranges of names, to bound its memory.
 
-    ``decoded`` are those of them that the caller holds as a whole. The ranges divide these evenly.
+    For each range, yield views of all the maps that are limited to that range. ``decoded`` lists
+    the maps whose elements the caller will hold in memory, and the ranges divide those elements
+    evenly. If they are small, yield the maps themselves, once.
     """
     count, size_bytes = sum(map(len, decoded)), sum(each.size_bytes for each in decoded)
     if not is_large(keys, count, size_bytes):
@@ -98,23 +101,23 @@ def partitions(
 
 
 class ExternalSort:
-    """Pairs that are kept packed until they are taken, in the stable order of their names."""
+    """Sorts (name, value) pairs stably by name, and keeps them packed until they are taken."""
 
     def __init__(self, *, is_reversed: bool = False) -> None:
-        self.packed_bytes = 0  # of the pairs that are not taken yet
+        self.packed_bytes = 0  # the size of the pairs that are not taken yet
         self._count = 0
         self._is_reversed = is_reversed
-        self._runs: list[deque[bytes]] = []  # each a sequence of pages
+        self._runs: list[deque[bytes]] = []  # sorted runs, each a sequence of packed pages
         self._last_name = b""
 
     @property
     def stored_bytes(self) -> int:
-        """About the memory that the pairs will take in blocks."""
+        """An estimate of the memory that the pairs will take once they are stored in blocks."""
         blocks_count = int(self.packed_bytes / (BLOCK_BYTES_MAX * MAP_FILL_FACTOR))
         return self.packed_bytes + BLOCK_OVERHEAD_BYTES * min(self._count, blocks_count)
 
     def add(self, part: Iterable[Pair]) -> None:
-        """Add at least one pair."""
+        """Add a batch of pairs, which must not be empty."""
         pairs = sorted(part, key=_FIRST, reverse=self._is_reversed)
         if self._is_reversed or not self._runs or pairs[0][0] < self._last_name:
             self._runs.append(deque())
@@ -127,18 +130,18 @@ class ExternalSort:
             self.packed_bytes += len(page)
 
     def add_values(self, values: Iterable[bytes]) -> None:
-        """Add at least one value without a name. Such values stay in their order."""
+        """Add a non-empty batch of values without names. They are taken in the order of adding."""
         self.add(zip(repeat(b""), values))
 
     def take(self) -> Iterator[Pair]:
-        """All pairs in order. Their memory is freed as they are taken."""
+        """Yield all pairs in sorted order, and free their memory along the way."""
         runs = [chain.from_iterable(self._take_pages(run)) for run in self._runs]
         return (
             runs[0] if len(runs) == 1 else heapq.merge(*runs, key=_FIRST, reverse=self._is_reversed)
         )
 
     def load_into(self, target: BlockMap) -> None:
-        """Take all pairs, whose names are distinct, and put them into an empty map."""
+        """Move all pairs into the empty map ``target``. Their names must be distinct."""
         for part in slices(self.take(), pair_bytes):
             target.extend(part)
 

@@ -28,7 +28,8 @@ from kvstore.data.engine.blocks import ELEMENT_MARK, BlockDirectory, Blocks, bou
 _T = TypeVar("_T")
 
 _ELEMENT: Final = ELEMENT_MARK[0]
-# The first of two bytes that stand for one. Python looks ten times as fast for a number as for ``bytes``.
+# The first byte of an escape sequence. It is an int because ``in`` finds an int in ``bytes`` ten
+# times as fast as a ``bytes`` of length 1.
 ESCAPE: Final = 0xFD
 
 
@@ -43,13 +44,13 @@ def escape(text: bytes) -> bytes:
     return text.replace(b"\xff", b"\xfd\x02") if 0xFF in text else text
 
 
-# Separates strings while they are escaped together. No suffix of it is also a prefix, so it matches
-# nowhere else, unless a string contains it.
+# Separates strings that are joined to be escaped in one call. It can't overlap with itself, so
+# splitting at it restores the strings, unless one of them contains the whole separator.
 _SEPARATOR: Final = b"\x1e\x1d\x1c\x1b"
 
 
 def escape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
-    """``escape`` for many. It returns ``texts`` itself if all of them stay as they are."""
+    """Escape many names or values. Returns ``texts`` itself if none of them needs escaping."""
     joined = _SEPARATOR.join(texts)
     if joined.isascii():
         return texts
@@ -77,20 +78,21 @@ def unescape(text: bytes) -> bytes:
 
 
 class BlockCollection:
-    """A collection, inline or in blocks, while commands work on it."""
+    """A collection that is opened for commands. Its elements are either inline or in blocks."""
 
     _fill_factor = FILL_FACTOR
 
     def __init__(self, blocks: Blocks, part: bytes = b"") -> None:
-        """``part`` is that of a value, or empty for a new collection."""
-        # What the value has to hold now. Empty if there are no elements.
+        """``part`` is the stored form: inline elements, a pointer to blocks, or b"" if new."""
+        # The current stored form, which the caller must save under the key after a change. It is
+        # empty if there are no elements.
         self.part = part
         self._blocks = blocks
-        # None: the collection is inline, and ``part`` is its only block.
+        # The directory is None for an inline collection. ``part`` then serves as its only block.
         self._directory: BlockDirectory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
-        self._inline_count: int | None = None  # None: the elements were not counted yet
+        self._inline_count: int | None = None  # None until the inline elements are counted
 
     def __len__(self) -> int:
         if self._directory is not None:
@@ -134,10 +136,14 @@ class BlockCollection:
             stop -= count - len(elements)
 
     def _delete_blocks(self, start: int, count: int) -> int:
-        """Remove whole blocks with at most ``count`` elements; returns how many they had."""
+        """Remove as many whole blocks from index ``start`` on as have ``count`` elements at most.
+
+        Return the number of elements removed.
+        """
         directory = self._directory
         assert directory is not None
-        ends = [*accumulate(directory.counts[start : start + count])]  # no block is empty
+        # No block is empty, so at most ``count`` blocks can qualify.
+        ends = [*accumulate(directory.counts[start : start + count])]
         blocks_count = bisect_right(ends, count)
         self._blocks.remove(directory, start, start + blocks_count)
         if not directory.keys:
@@ -147,7 +153,7 @@ class BlockCollection:
     # ---- Blocks ----
 
     def _find(self, index: int) -> tuple[int, int]:
-        """The block that has an element, and the element's index there."""
+        """Return (block index, index within that block) for the element at ``index``."""
         return (0, index) if self._directory is None else self._directory.find(index)
 
     def _block(self, at: int) -> bytes:
@@ -174,7 +180,7 @@ class BlockCollection:
     def _read_blocks(
         self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[_T]]
     ) -> Iterator[Sequence[_T]]:
-        """Like ``_read`` for valid indexes, in one list per block."""
+        """Yield the elements in [start, stop), one list per block. The indexes must be in range."""
         at, index = self._find(start)
         while start < stop:
             found = elements_of(self._block(at))[index : index + stop - start]
@@ -204,10 +210,11 @@ class BlockCollection:
             self._merge_with_neighbour(at)
 
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
-        """Like ``_write`` for many blocks: (bytes, count) by block index, in order.
+        """Replace many blocks. ``written`` maps ascending block indexes to (block, element count).
 
-        Either all blocks grow or all shrink. Shrinking blocks are never split, however long they
-        are, because the indexes of the others must not move.
+        Either no block loses elements, or no block gains any. A block that lost elements is never
+        split, however long it is. Splitting would shift the indexes of the blocks that are then
+        removed or merged.
         """
         directory = self._directory
         if directory is None:
@@ -231,14 +238,16 @@ class BlockCollection:
         self._blocks.rewrite_all(directory, blocks)
         self._blocks.add(directory, added)
         self._remove_blocks(empty)
-        for at in reversed(small):  # the last one first, so that the others stay where they are
+        # Merge from the end, so that the indexes of the remaining blocks stay valid.
+        for at in reversed(small):
             self._merge_with_neighbour(at - bisect_left(empty, at))
 
     def _remove_blocks(self, indexes: Sequence[int]) -> None:
         directory = self._directory
         assert directory is not None
         stop = len(indexes)
-        while stop:  # the last ones first
+        # Remove each run of adjacent blocks, from the end, so that the other indexes stay valid.
+        while stop:
             start = stop - 1
             while start and indexes[start - 1] == indexes[start] - 1:
                 start -= 1
@@ -248,7 +257,7 @@ class BlockCollection:
             self.clear()
 
     def _split_oversized(self, at: int, block: bytes) -> tuple[list[bytes], list[int]]:
-        """The blocks that replace an oversized one, and their counts."""
+        """Split an oversized block. Return the new blocks, and the element count of each."""
         raise NotImplementedError
 
     def _sorted_elements(self, block: bytes) -> list[bytes]:
@@ -256,7 +265,10 @@ class BlockCollection:
         return block.split(ELEMENT_MARK)[1:]
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """The boundary for a new block at ``at``, between two elements. ``before`` may be None."""
+        """Return the boundary for a new block at index ``at``, between two neighbouring elements.
+
+        ``before`` is None if no element precedes the new block.
+        """
         raise NotImplementedError
 
     def _rebuild_in_blocks(self, elements: Sequence[bytes]) -> None:
@@ -270,22 +282,25 @@ class BlockCollection:
         self._blocks.add(self._directory, [*added])
 
     def _initial_boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
-        """The boundaries for a new collection's blocks, which get these groups of elements."""
+        """Return a boundary for each group of elements, as the blocks of a new collection."""
         raise NotImplementedError
 
     def _split_block(self, at: int, elements: Sequence[bytes]) -> None:
-        """Move the second half of a block's elements into a new one."""
+        """Split the block at index ``at`` in two, by moving its later elements into a new block."""
         directory = self._directory
         assert directory is not None
         sizes = [*accumulate(map(len, elements))]
-        # Most often elements come in order: leave no blocks half full.
+        # Elements are usually appended in order. So when the last block is split, it stays full.
+        # Splitting it in the middle would leave every block half empty.
         is_last = at == len(directory.keys) - 1
         half = bisect_left(sizes, BLOCK_BYTES_MAX * self._fill_factor if is_last else sizes[-1] / 2)
         half = min(max(half, 1), len(elements) - 1)
         first = self._new_boundary(at + 1, elements[half - 1], elements[half])
         if not _is_worth_splitting(first, sizes[-1]):
             return
-        if first <= directory.boundaries[at]:  # names from before the first boundary are here
+        # The first block also holds names below its own boundary. Lower that boundary if needed, so
+        # that it stays below the boundary of the new block.
+        if first <= directory.boundaries[at]:
             directory.boundaries[at] = b""
         block = encode_block(directory.boundaries[at], elements[:half])
         self._blocks.write(directory, directory.keys[at], block)
@@ -295,7 +310,7 @@ class BlockCollection:
         )
 
     def _merge_with_neighbour(self, at: int) -> None:
-        """Put a block and a neighbour into one, if both are small."""
+        """Merge the block at index ``at`` with a neighbour, if together they are small enough."""
         directory = self._directory
         assert directory is not None
         read = self._blocks.read
@@ -306,9 +321,10 @@ class BlockCollection:
             self._merge(directory, at - 1)
 
     def _merge(self, directory: BlockDirectory, left: int) -> None:
-        """Put a block and the next one into one."""
+        """Merge the block at index ``left`` with the next block."""
         block = self._block(left) + _block_without_boundary(self._block(left + 1))
-        # The newer block stays. A scan goes from old to new ones, and misses nothing.
+        # Keep the key of the newer block. A scan visits blocks from old to new, so it would miss
+        # elements that moved to an older block.
         stays, goes = left, left + 1
         if directory.keys[goes] > directory.keys[stays]:
             stays, goes = goes, stays
@@ -327,14 +343,17 @@ def encode_block(first: bytes, elements: Sequence[bytes]) -> bytes:
 
 
 def _is_worth_splitting(boundary: bytes, block_bytes: int) -> bool:
-    """Whether a block of this size should be split, given the cost of this boundary."""
+    """Return whether a block is large enough to justify the memory of a new block's boundary."""
     return len(boundary) * BOUNDARY_RATIO_MIN <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
 
 
 def encode_blocks(
     boundaries: Iterable[bytes], groups: Iterable[Sequence[bytes]]
 ) -> tuple[list[bytes], list[int]]:
-    """Encode groups of elements as blocks, and count them. Some groups may share a block."""
+    """Encode each group of elements as a block. Return the blocks and their element counts.
+
+    A group whose boundary is too long to justify a block of its own joins the previous block.
+    """
     blocks: list[bytes] = []
     counts: list[int] = []
     for first, group in zip(boundaries, groups, strict=True):
@@ -353,7 +372,8 @@ def encode_blocks(
 
 def group_by_size(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
     """Split the elements into consecutive groups of up to ``bytes_max`` bytes."""
-    ends = array("q", map(add, accumulate(map(len, elements)), numbers_from(1)))  # with the marks
+    # The end offset of each element, counting one byte for its ELEMENT_MARK.
+    ends = array("q", map(add, accumulate(map(len, elements)), numbers_from(1)))
     start = size_bytes = 0
     while start < len(elements):
         end = max(bisect_right(ends, size_bytes + bytes_max), start + 1)

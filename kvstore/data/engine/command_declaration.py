@@ -6,28 +6,31 @@
 
 Everything else is derived from this: HELP, COMMAND, completion, ACL permissions, the docs' tables.
 
-**The usage** gives the arity, the key positions (``key``, ``new-key``, ``source``, ``destination``,
-``numkeys``), and whether the command can block (``timeout``).
+**The usage** is the first argument. It gives the arity, the key positions (``key``, ``new-key``,
+``source``, ``destination``, ``numkeys``), and whether the command can block (``timeout``).
 
-**The notes** begin with the version that added the command. Its flags follow, and after a colon its
-key flags: see ``CommandSpec`` for both.
+**The notes** are the second argument. They begin with the version that added the command. Its flags
+follow, and after a colon its key flags: see ``CommandSpec`` for both.
 
-**The parser** sees nothing but the arguments. It runs once at each node: when the request arrives,
-or else when its entry is applied. The function must not change its result, which may be used again
-(``kvstore/protocol/command.py``). It must find every mistake that needs no state: what it rejects
-at apply time is taken for a command of a newer version. If the usage has ``EXAT`` or requires a
-``unix-`` time, the ``expiry`` of its result tells whether a request has an absolute expiry.
+**The parser** is the optional third argument. It sees only the request's arguments. It runs once on
+each node: when the request arrives there, or else when its log entry is applied. The function must
+not modify the parser's result, which may be used again (``kvstore/protocol/command.py``). The
+parser must find every mistake that needs no state, so that no such mistake gets into the log. If it
+rejects a logged command, the node concludes that a newer version wrote it. If the usage has
+``EXAT`` or requires a ``unix-`` time, the result must have an attribute ``expiry``, which tells
+whether the request has an absolute expiry.
 
-**A limit**, or a slow check, belongs in ``check=``, which is not run again unless the function
-fails. A limit raises TooLargeError, so that it can change without halting a node at an old entry.
+**A size limit**, or a slow check, belongs in ``check=``. Applying the log entry does not run that
+check again unless the function fails. A limit must raise TooLargeError. That error is not taken as
+a sign of a newer version, so the limit can change without halting a node at an old entry.
 
-**The function** gets the keyspace, then arguments by their names in the usage. An ``Argv`` with
-another name gets all remaining arguments, ``argv`` the whole request. Last comes the parser's
-result. A KVError that it raises is a reply, the same on every node.
+**The function** gets the keyspace first. Each further parameter gets the argument that has the same
+name in the usage. A parameter named ``argv`` gets the whole request, and an ``Argv`` with any other
+name gets all remaining arguments. The parser's result comes last. A KVError that the function
+raises becomes the reply, and must be the same on every node.
 
-**The docstring** begins with what HELP says. If several commands share a function, that is about
-the first,
-and each other one has a line such as ``HMSET: The same as HSET``.
+**The docstring** begins with the text of HELP. If several commands share a function, that text
+describes the first command, and each other command has a line such as ``HMSET: The same as HSET``.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ from kvstore.protocol.command import options_of
 from kvstore.protocol.command_spec import NO_KEYS, CommandSpec, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
-# A declared function, as the store calls it.
+# A command's function after its parameters are bound, in the form in which the store calls it.
 CommandFunction = Callable[[Keyspace, Argv], Reply]
 ArgumentParser = Callable[[Argv], object]
 
@@ -54,7 +57,7 @@ _Args = TypeVarTuple("_Args")
 
 
 class _ParsedDecorator(Protocol[_T]):
-    """Takes a function whose last parameter is of the type that the parser returns."""
+    """A decorator for a function whose last parameter has the type that the parser returns."""
 
     def __call__(
         self, function: Callable[[Keyspace, *_Args, _T], _R], /
@@ -76,13 +79,13 @@ class CommandGroup:
     """The commands that a module declares. ``kvstore/commands/registry.py`` names each such module."""
 
     def __init__(self, group: str, level: int = 1) -> None:
-        """``level`` is the default cluster level of the writes."""
-        self.declared: list[tuple[CommandSpec, CommandFunction]] = []  # in the order of the file
+        """``level`` is the cluster level that the group's write commands need by default."""
+        self.declared: list[tuple[CommandSpec, CommandFunction]] = []  # in source order
         self.read = cast("_DeclareMethod", partial(self._declare, "read", group=group))
         self.write = cast(
             "_DeclareMethod", partial(self._declare, "write", group=group, level=level)
         )
-        # The function that was declared last, and the index of its first command.
+        # The most recently declared function, and the index in ``declared`` of its first command.
         self._last: tuple[object, int] = None, 0
 
     def _declare(
@@ -110,7 +113,9 @@ class CommandGroup:
             )
             if mistake := _declaration_error(spec):
                 raise TypeError(f"the declaration of '{usage}' {mistake}")
-            if self._last[0] is not function:  # decorators are applied from the lowest one up
+            # Stacked decorators are applied from the bottom up. To keep source order, insert each
+            # command before the others of the same function.
+            if self._last[0] is not function:
                 self._last = function, len(self.declared)
             self.declared.insert(self._last[1], (spec, _bind_arguments(spec, function, parse)))
             return function
@@ -123,12 +128,16 @@ _VERSION: Final = re.compile(r"(kv-)?[0-9.]+")
 
 
 def _declaration_error(spec: CommandSpec) -> str:
-    """What is wrong with a declaration, or "". A typo must not leave a key without ACL checks."""
+    """Return a description of the mistake in a declaration, or "" if there is none.
+
+    The checks are strict because a typo could otherwise leave a key without ACL checks.
+    """
     if not (spec.name.isupper() and _VERSION.fullmatch(spec.since)):
         return (
             "needs a name in capitals, and notes that begin with a version such as 7.0.0 or kv-0.6"
         )
-    if not (flags := (CommandSpec.__doc__ or "").partition("Flags:")[2]):  # python -OO
+    # The valid flags are read from the docstring of CommandSpec, which python -OO removes.
+    if not (flags := (CommandSpec.__doc__ or "").partition("Flags:")[2]):
         return ""
     if not spec.summary:
         return "needs a docstring, for HELP"
@@ -160,7 +169,7 @@ _CHOICE: Final = re.compile(r"<([^|<>]*)[^<>]*>")
 
 
 def _parse_usage(usage: str, parse: ArgumentParser | None) -> dict[str, object]:
-    """The arguments of ``CommandSpec`` that follow from a usage."""
+    """Derive arguments of ``CommandSpec``, such as the arity, from a command's usage string."""
     least = usage
     while "[" in least:
         least = _OPTIONAL.sub("", least)
@@ -186,7 +195,7 @@ def _has_absolute_expiry(parse: Callable[[Argv], Any], argv: Argv) -> bool:
 
 
 def _key_positions(usage: str) -> KeyPositions:
-    """The positions of the keys that start at the first or second argument."""
+    """Return (first, last, step) of the keys in a usage, if they begin at argument 1 or 2."""
     tokens = [*re.sub(r"\[(?=key|source)|\]", "", usage).split(), ""]
     first = next((at for at, token in enumerate(tokens[:3]) if token in _KEYS), 0)
     if not first or tokens[first - 1] == "numkeys":
@@ -198,7 +207,7 @@ def _key_positions(usage: str) -> KeyPositions:
 
 
 def _keys_after_numkeys(at: int, step: int, argv: Argv) -> Argv:
-    """The keys that follow numkeys at index ``at``; none if it is not a number."""
+    """Return the keys that follow the numkeys argument at index ``at``; none if it is no number."""
     count = max(parse_canonical_int(argv[at]) or 0, 0)
     return argv[at + 1 : at + 1 + count * step : step]
 
@@ -222,7 +231,7 @@ def _bind_arguments(
 def _parameter_positions(
     spec: CommandSpec, names: Sequence[str], types: Mapping[str, object]
 ) -> list[int | slice]:
-    """The index or slice of argv for each named parameter."""
+    """Return for each parameter of a command's function the index or slice of argv that it gets."""
     tokens = spec.usage.partition(" [")[0].replace("-", "_").split()
     positions: list[int | slice] = []
     at = 0
@@ -245,8 +254,8 @@ def _parameter_positions(
     return positions
 
 
-# By the number of parameters. The last one takes any number, but a call with ``*`` is three times
-# as slow.
+# Adapters that call a command's function with its arguments from argv, indexed by the number of
+# arguments. The last adapter handles any number, but its call with ``*`` is three times as slow.
 _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do: lambda keys, argv: do(keys),
     lambda do, a: lambda keys, argv: do(keys, argv[a]),

@@ -13,8 +13,8 @@ from kvstore.protocol.arguments import DATABASES, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
 
-# On-disk table numbers that are not databases. They were assigned before there could be more than
-# DATABASES databases.
+# Two on-disk table numbers are reserved, right after the default 16 databases. Existing files fix
+# these numbers, so the table numbers of any further databases skip them.
 SYSTEM_TABLE: Final = DATABASES  # system keys
 BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
 
@@ -38,11 +38,18 @@ class Databases(Generic[K]):
     """
 
     def __init__(self, make: Callable[[int], K]) -> None:
-        """``make`` is a method of the owner, which must outlive every lookup of a new database."""
-        self.count = DATABASES  # as the members have agreed
-        self._make = WeakMethod(make)  # else the owner's memory would never be free: see ``clear``
+        """``make`` is the owner's method that creates a database. It is referenced weakly.
+
+        So the owner must still be alive whenever a new database is looked up.
+        """
+        self.count = DATABASES  # the number of databases that the cluster has agreed on
+        # A strong reference would form a cycle with the owner, and keep its memory from being
+        # freed.
+        self._make = WeakMethod(make)
         self._made: dict[int, K] = {}
-        self._in_order: tuple[K, ...] = ()  # never changed, only replaced: others may go through it
+        # This tuple is replaced on each change, so other threads can iterate over it without a
+        # lock.
+        self._in_order: tuple[K, ...] = ()
 
     def __iter__(self) -> Iterator[K]:
         return iter(self._in_order)

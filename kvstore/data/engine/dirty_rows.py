@@ -1,14 +1,19 @@
 """Tracks dirty rows: the rows of the state that changed since the last flush.
 
-The keyspace and the client sessions each own a ``DirtyTracker``, and report every row to it just
-before they change it. Everything else that must be notified of changes hooks in here too, so that
-there is one list.
+A *row* is a key, a block or a client session. A *flush* hands the dirty rows, in slices, to the
+code that saves them. It has nothing to do with FLUSHDB.
+
+Each keyspace, the blocks and the client sessions own a ``DirtyTracker``, and report every row to it
+just before they change the row. The tracker also informs all others who must know of changes:
+blocked clients, apply observers and the script worker's cache.
 
 Rule 1: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
 that changes before it is flushed is copied first (copy-on-write), and the copy is freed when it is
 handed out.
-Rule 2: ``unsaved_bytes`` covers what the next flush hands out. It is the table's memory, less that of
-the rows that are *clean*. So the owner reports a row's size only once, when it becomes dirty.
+
+Rule 2: ``unsaved_bytes`` is an upper estimate of the data that is not saved yet. It is computed as
+the table's memory minus the memory of the *clean* rows. So the owner reports a row's size only
+once, when the row becomes dirty.
 
 The caller holds the store lock for all of this.
 """
@@ -29,7 +34,7 @@ from kvstore.data.table.key_table import SHARD_SHIFT, KeyTable
 from kvstore.data.table.moved_objects import Originals, move_bytes
 
 KeyRow = tuple[bytes, int, int, Value]  # key, version, expiry (0: none), value
-SessionRow = tuple[int, bytes]  # session id, everything else about the session
+SessionRow = tuple[int, bytes]  # session id, and the encoded state of the session
 
 
 class Table(StrEnum):
@@ -52,31 +57,39 @@ class RowSlice(NamedTuple):
 _K = TypeVar("_K", bound=bytes | int)
 
 
-# If more rows have changed since they were copied, it is cheaper to copy those in use again.
+# If more of the script worker's cached rows have changed, its whole cache is dropped. Fetching the
+# rows that are still in use is then cheaper than sending the changes.
 COPIED_CHANGES_MAX: Final = 5000
-# A slice of a flush ends at this size: it keeps its values in memory, even if they are overwritten.
+# A slice of a flush ends at this size, because it keeps its values in memory until it is saved,
+# even if they are overwritten meanwhile.
 SLICE_BYTES_MAX: Final = 1 << 20
-# A dropped value with more rows is kept for a flush without checking whether that needs any.
+# When a value with more rows than this is deleted, its rows are not examined one by one. A running
+# flush keeps all of them, whether it needs them or not.
 _CHECKED_ROWS_MAX: Final = 256
-_MOVED_KEYS_MAX: Final = 50_000  # more take too long, and a save comes for them soon
-_COPY_OVERHEAD_BYTES: Final = 200  # of a copied row
-ROW_BYTES: Final = 48  # on the disk, also if it is deleted: its numbers, and the key of a block
+# Defragmentation skips a larger set of dirty keys. Moving it would take too long, and a save will
+# soon empty it anyway.
+_MOVED_KEYS_MAX: Final = 50_000
+_COPY_OVERHEAD_BYTES: Final = 200  # the memory of a copied row, apart from its value
+# The disk space of a row or a tombstone, apart from a key's name and value. It covers the row's
+# numbers, and the key of a block.
+ROW_BYTES: Final = 48
 
 
 class ScriptWorkerRowTracker:
     """The rows that the script worker has copies of, and which of them have changed since."""
 
     def __init__(self) -> None:
-        self.sizes: dict[bytes, int] = {}  # of the copies
+        self.sizes: dict[bytes, int] = {}  # the size of each cached row, by key
         self.changed: dict[bytes, None] = {}
-        self.is_invalidated = False  # so much has changed that all copies are dropped
+        # Set if so much has changed that the script worker must drop its whole cache.
+        self.is_invalidated = False
 
     def touch(self, key: bytes) -> None:
         if key in self.sizes:
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        """``touch`` these keys, or the blocks of one value."""
+        """Mark each of these rows as changed, if the script worker has a copy of it."""
         for key in keys:
             self.touch(key)
             if self.is_invalidated:
@@ -97,12 +110,12 @@ class ModifiedKeys:
     """The keys that one applied command has modified, for apply observers."""
 
     def __init__(self) -> None:
-        self.keys: dict[tuple[int, bytes], None] = {}  # by database and name, in order
-        # The databases of which all keys were deleted or replaced, with the names that were there.
+        self.keys: dict[tuple[int, bytes], None] = {}  # an ordered set of (database, key)
+        # The databases that were flushed or swapped, each with the keys that it had before.
         self.emptied: dict[int, Collection[bytes]] = {}
-        # Keys that the command found expired. They were gone before it did anything.
+        # The keys that the command found expired. Logically they were gone before the command ran.
         self.expired: list[tuple[int, bytes]] = []
-        # The fields that were removed from hashes because they have expired.
+        # The hash fields that were removed because they had expired, by (database, key).
         self.expired_fields: dict[tuple[int, bytes], list[bytes]] = {}
         # The ids of the entries that XADD or XTRIM has removed under DELREF or ACKED.
         self.trimmed_ids: Sequence[int] = ()
@@ -124,40 +137,49 @@ class DirtyTracker(Generic[_K]):
     def __init__(self, table: Table, database: int = 0) -> None:
         self._table = table
         self.database = database
-        self.table_number = database  # on the disk: see ``kvstore/data/engine/databases.py``
-        # A set in the order of changes. Keys and values that were made one after the other lie side
-        # by side in memory, so a flush in this order takes half the time.
-        # The values belong to ``TableFlush``.
+        # The table's number on disk: see ``kvstore/data/engine/databases.py``.
+        self.table_number = database
+        # The keys of the dirty rows, in the order in which they changed. Rows that were written one
+        # after the other are adjacent in memory, so flushing them in this order takes half the
+        # time. ``TableFlush`` uses the dict's values to mark its progress.
         self._keys: dict[_K, object] = {}
-        self._cleared = False  # all rows were deleted; ``_keys`` has what changed after that
-        # A large table that has replaced all rows. All its keys are dirty, without being listed.
+        # Set if all rows were deleted. ``_keys`` then has only the rows that changed afterwards.
+        self._cleared = False
+        # A large table that has replaced all rows, as in SWAPDB. All of its keys are dirty, but
+        # they are not listed in ``_keys``.
         self._replacement: KeyTable | None = None
-        # Keys of rows that were deleted together, and never come back.
+        # For each deleted value, the keys of its blocks. These keys are never used again.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        self.clean_bytes = 0  # the memory of the other rows, or less
-        # What tombstones and indexes take beyond ROW_BYTES for each of ``count``.
+        self.clean_bytes = 0  # a lower bound on the memory of the rows that are not dirty
+        # The disk space that the dirty rows' tombstones and index entries take, in addition to
+        # ROW_BYTES per row.
         self.names_bytes = 0
-        self._flushed = 0, 0, 0  # of the flush in progress: its memory, names and count
-        self.cached_rows: ScriptWorkerRowTracker | None = None  # None: nobody has a copy
-        # The keys that clients wait for, and which of them have changed, with the number of their
-        # database. Both belong to ``LocalKeyState``.
+        # The dirty bytes, ``names_bytes`` and ``count`` that the running flush has taken over.
+        self._flushed = 0, 0, 0
+        # Tracks the rows that the script worker has cached; None if it has none.
+        self.cached_rows: ScriptWorkerRowTracker | None = None
+        # ``awaited`` has the keys that clients are blocked on. When such a key changes, it is added
+        # to ``woken`` as (database, key). Both dicts belong to ``LocalKeyState``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
         self.modified: ModifiedKeys | None = None  # None: there are no apply observers
 
     @property
     def count(self) -> int:
-        """The number of dirty rows, where a dropped value counts as one."""
+        """The number of dirty rows. All blocks of a deleted value together count as one."""
         return len(self._keys) + len(self._dropped) + len(self._replacement or ())
 
     @property
     def touched_keys(self) -> Collection[_K]:
-        """The keys of the rows that changed one by one, since all were last cleared or flushed."""
+        """The keys of the rows that were changed individually since the last flush or ``clear``."""
         return self._keys.keys()
 
     def unsaved_bytes(self, memory_bytes: int) -> int:
-        """The size of the rows that no flush has saved, given the table's memory. Any thread."""
+        """Estimate the size of the rows that are not saved yet. Any thread may call this.
+
+        ``memory_bytes`` is the memory of the whole table.
+        """
         flushed_bytes, names_bytes, count = self._flushed
         rows_bytes = self._dirty_bytes(memory_bytes) + flushed_bytes
         return rows_bytes + self.names_bytes + names_bytes + ROW_BYTES * (self.count + count)
@@ -166,12 +188,19 @@ class DirtyTracker(Generic[_K]):
         return min(memory_bytes, max(0, memory_bytes - self.clean_bytes))
 
     def count_dirty(self, memory_bytes: int, names_bytes: int = 0) -> None:
-        """Record what rows took when ``touch`` found them clean, and the length of their names."""
+        """Account for rows that have just become dirty.
+
+        ``memory_bytes`` is their size before the change, and ``names_bytes`` the length of their
+        names.
+        """
         self.clean_bytes -= memory_bytes
         self.names_bytes += names_bytes
 
     def touch(self, key: _K) -> bool:
-        """The row of ``key`` is about to change. If it was clean, ``count_dirty`` must follow."""
+        """Mark a row as dirty, just before it changes. Return whether it was clean until now.
+
+        If it was clean, the caller must report its old size with ``count_dirty``.
+        """
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.keys[self.database, key] = None
@@ -188,26 +217,30 @@ class DirtyTracker(Generic[_K]):
         return True
 
     def record_expired(self, key: _K) -> None:
-        """A command has met a key that has expired, and is about to delete it."""
+        """Record for observers that a command found this key expired, and is about to delete it."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.expired.append((self.database, key))
 
     def record_expired_fields(self, key: _K, names: Sequence[bytes]) -> None:
-        """These fields of a hash have expired, and were removed."""
+        """Record for observers that these fields of a hash have expired and were removed."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.expired_fields.setdefault((self.database, key), []).extend(names)
 
     def touch_blocks(self, key: _K) -> None:
-        """A key's blocks are about to change, but not its row."""
+        """Tell observers and blocked clients that a key's blocks change. Its own row stays clean."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.keys[self.database, key] = None
         self.wake(key)
 
     def record_trimmed(self, ids: Sequence[int]) -> None:
-        """Record for observers which stream entries were trimmed, where the length does not show it."""
+        """Record for observers which stream entries were trimmed.
+
+        They need the ids after DELREF or ACKED, where the new length does not tell what was
+        removed.
+        """
         if self.modified is not None:
             self.modified.trimmed_ids = ids
 
@@ -217,9 +250,10 @@ class DirtyTracker(Generic[_K]):
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> dict[_K, None]:
-        """``touch`` many keys, but tell no observer: the fast path does that, and blocks have none.
+        """Mark many rows as dirty, and return the keys of those that were clean.
 
-        Returns those that were clean.
+        Unlike ``touch``, this informs neither observers nor blocked clients. It is for blocks,
+        which have neither, and for the fast path of SET, which informs them separately.
         """
         if self._flush is not None:
             for key in keys:
@@ -231,15 +265,16 @@ class DirtyTracker(Generic[_K]):
         return clean
 
     def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
-        """Mark the rows of a new value as dirty. No row had their id before."""
+        """Mark new rows as dirty. Their keys must be new too, so that nobody has a copy to update."""
         self._keys.update(dict.fromkeys(keys))
 
     def drop(
         self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes], size_bytes: int
     ) -> None:
-        """Record the permanent deletion of all rows of the value with id ``number``.
+        """Record that the value with id ``number`` was deleted, with all of its blocks.
 
-        Takes the same time for any number of them. Neither ``keys`` nor ``rows`` may change later.
+        ``keys`` and ``rows`` are its block keys and its blocks. They are not copied, so that a
+        large value is dropped quickly, and the caller must not change them afterwards.
         """
         if self._flush is not None:
             self._flush.preserve_dropped(number, rows, size_bytes)
@@ -252,7 +287,10 @@ class DirtyTracker(Generic[_K]):
         self.count_dirty(size_bytes, ROW_BYTES * len(keys))
 
     def clear(self, old: Collection[_K]) -> None:
-        """Record that all rows, with the keys ``old``, were deleted. A running flush still has them."""
+        """Record that all rows were deleted. ``old`` has their keys.
+
+        A flush that is already running still saves the old rows.
+        """
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
         self._keys, self._dropped, self._replacement = {}, [], None
@@ -271,7 +309,11 @@ class DirtyTracker(Generic[_K]):
             self.mark_new_rows_dirty(new)
 
     def defragment(self: DirtyTracker[bytes]) -> Originals:
-        """Move the names of the dirty rows: those of deleted keys lie in the holes that these left."""
+        """Copy the keys of the dirty rows to new memory, and return the replaced objects.
+
+        The name of a deleted key stays here until the next flush, and would pin otherwise free
+        memory.
+        """
         old = self._keys
         if len(old) > _MOVED_KEYS_MAX:
             return ()
@@ -279,7 +321,7 @@ class DirtyTracker(Generic[_K]):
         return tuple(old)
 
     def swap_flushes(self, other: DirtyTracker[_K]) -> None:
-        """Let running flushes follow their rows, which two tables have exchanged."""
+        """Exchange the running flushes of two trackers, after SWAPDB has exchanged their rows."""
         self._flush, other._flush = other._flush, self._flush
 
     def begin_flush(
@@ -288,9 +330,10 @@ class DirtyTracker(Generic[_K]):
         memory_bytes: int,
         lost: dict[int, Mapping[_K, bytes]] | None = None,
     ) -> TableFlush[_K]:
-        """Start a flush of all dirty rows. ``row`` returns the current row of a key.
+        """Start a flush of all dirty rows. ``row`` returns the current row for a key.
 
-        It finds in ``lost``, by their number, the rows that are dropped while the flush runs.
+        If a value is deleted while the flush runs, its blocks are put into ``lost`` under the
+        value's id. ``row`` must look there too.
         """
         if self._replacement is None:
             flush = TableFlush(
@@ -305,12 +348,12 @@ class DirtyTracker(Generic[_K]):
         return flush
 
     def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
-        """``flush`` is over; None if it began before this table was there.
+        """End a flush. If it was not ``saved``, its rows become dirty again for the next flush.
 
-        If it was not saved, the next one includes its changes.
+        ``flush`` is None if this table was created after the flush began.
         """
         (flushed_bytes, names_bytes, _), self._flushed, self._flush = self._flushed, (0, 0, 0), None
-        # After a clear, what changed before it no longer matters.
+        # If the table was cleared meanwhile, the unsaved rows are gone and need no saving.
         if flush is None or saved or self._cleared:
             return
         self._cleared = flush.clear
@@ -318,7 +361,8 @@ class DirtyTracker(Generic[_K]):
         if isinstance(flush, _WholeTableFlush):
             self._replacement = flush.source
             return
-        # Add the smaller set to the larger one: a million keys would hold the lock for a while.
+        # Add the smaller set to the larger one, because copying a million keys would hold the store
+        # lock for too long.
         small, large = sorted((self._keys, flush.keys), key=len)
         large.update(small)
         self._keys = large
@@ -338,8 +382,9 @@ class TableFlush(Generic[_K]):
         row: Callable[[_K], KeyRow | SessionRow | None],
         lost: dict[int, Mapping[_K, bytes]] | None,
     ) -> None:
-        self.keys = keys  # no key comes or goes while the flush runs
-        # The value in ``keys`` of a row that was handed out. A failed flush leaves its own behind.
+        self.keys = keys  # no key is added or removed while the flush runs
+        # Once a row is handed out, its value in ``keys`` is set to this marker. Each flush has its
+        # own marker, because ``keys`` may still contain the marker of a failed flush.
         self._handed_out = object()
         self.dropped = dropped
         self.clear = clear
@@ -348,11 +393,13 @@ class TableFlush(Generic[_K]):
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left: Iterator[_K] = chain(keys, also_gone)
-        # Rows of ``keys`` that changed since the flush began, as they were before.
+        # The old content of the rows that changed after the flush began, and are not handed out
+        # yet.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
-        self._is_taken = False  # all rows were handed out; to save them may take much longer
-        self.copied_bytes = 0  # of old rows that only this flush keeps in memory
+        # Set once all rows are handed out. Saving them may take much longer.
+        self._is_taken = False
+        self.copied_bytes = 0  # the memory of old rows that only this flush keeps alive
 
     def _needs(self, key: _K) -> bool:
         return self.keys.get(key, self._handed_out) is not self._handed_out
@@ -367,7 +414,7 @@ class TableFlush(Generic[_K]):
         self.copied_bytes += _copy_bytes(row)
 
     def preserve_dropped(self, number: int, rows: Mapping[_K, bytes], size_bytes: int) -> None:
-        """Keep the rows of a dropped value for the flush: see ``DirtyTracker.drop``."""
+        """Keep the blocks of a deleted value, if this flush may still need them."""
         if not self._is_taken and (len(rows) > _CHECKED_ROWS_MAX or any(map(self._needs, rows))):
             self._lost[number] = rows
             self.copied_bytes += size_bytes
@@ -380,7 +427,7 @@ class TableFlush(Generic[_K]):
             with lock:
                 part = self._next_slice(rows_max)
             if part is None:
-                # Without the lock, as this may free much memory.
+                # Do this without the lock, because freeing much memory takes long.
                 self._lost.clear()
                 self.copied_bytes = 0
                 return
@@ -411,13 +458,17 @@ class TableFlush(Generic[_K]):
 
 
 class _WholeTableFlush(TableFlush[bytes]):
-    """A flush of all rows of a sharded table, as after SWAPDB. ``keys`` has one shard at a time."""
+    """A flush of all rows of a sharded table, as after SWAPDB.
+
+    Listing all keys at once would take too long, so ``keys`` holds the keys of one shard at a time.
+    """
 
     def __init__(self, table_number: int, source: KeyTable) -> None:
         super().__init__(Table.KEY, table_number, {}, [], True, source.row, None)
         self.source = source
-        self._listed_count = 0  # of shards
-        # The preserved keys of the other shards, by number. Some are no longer in their shard.
+        self._listed_count = 0  # how many shards have been loaded into ``keys``
+        # The keys that changed in shards which the flush has not reached yet, by shard number. A
+        # key that was deleted is no longer in its shard, so it must be remembered here.
         self._unlisted: defaultdict[int, list[bytes]] = defaultdict(list)
 
     def preserve(self, key: bytes) -> None:

@@ -10,22 +10,22 @@ from kvstore.protocol.arguments import Expiry
 class ExpireOptions(NamedTuple):
     """The expiry and the conditions of EXPIRE and its variants.
 
-    A key without an expiry counts as one that expires later than any other: GT leaves it alone, LT
-    changes it.
+    A key without an expiry counts as expiring later than any time. So GT never gives it an expiry,
+    and LT always does.
     """
 
     expiry: Expiry
     if_none: bool = False  # NX: only if the key has no expiry
-    if_some: bool = False  # XX: only if it has one
+    if_some: bool = False  # XX: only if the key has an expiry
     if_later: bool = False  # GT: only if the new expiry is later
-    if_earlier: bool = False  # LT: only if it is earlier
+    if_earlier: bool = False  # LT: only if the new expiry is earlier
 
     @property
     def has_condition(self) -> bool:
         return self.if_none or self.if_some or self.if_later or self.if_earlier
 
     def allow(self, present_ms: int | None, new_ms: int) -> bool:
-        """Whether ``new_ms`` may replace the expiry ``present_ms``; None: the key has none."""
+        """Return whether the conditions allow the new expiry. ``present_ms`` is None without a TTL."""
         if present_ms is None:
             return not (self.if_some or self.if_later)
         return not (

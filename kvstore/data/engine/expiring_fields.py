@@ -1,18 +1,20 @@
 """Hashes with expiring fields.
 
-Most hashes have none: they are a ``BlockMap`` of their values, and nothing more. With its first
-field expiry a hash gets the type EXPIRING_HASH, and three more parts:
+Most hashes have no such fields, and are just one ``BlockMap``. When a field first gets an expiry,
+the hash gets the type EXPIRING_HASH, which has four parts:
 
     values      field -> value
     expiries    field -> expiry
     order       expiry and field, the earliest first -> nothing
     next        the earliest expiry in cluster time and the earliest in Unix time, as text
 
-Rule 1: an expired field stays until a PURGE removes it (``kvstore/state/internal_entries.py``), but
-no command sees it, and a write to it makes a new one. So no command has to remove a million fields
-at once.
-Rule 2: an expired field never comes back. Rule 2 of ``kvstore/data/engine/keyspace.py`` says what a
-reader has to do for that.
+Rule 1: an expired field stays stored until a PURGE removes it
+(``kvstore/state/internal_entries.py``). Commands do not see it, and writing to it creates a new
+field. So no command has to remove a million fields at once.
+
+Rule 2: an expired field never comes back. As for keys, a read raises ExpiredKeysError if it meets a
+field that expired after the log's latest timestamp. See rule 2 of
+``kvstore/data/engine/keyspace.py``.
 """
 
 from __future__ import annotations
@@ -27,12 +29,16 @@ from kvstore.data.engine.blocks import NO_LIMIT, Blocks
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiredKeysError, ExpiryTime
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, Value, ValueType, unpack
 
-_EXPIRY: Final = struct.Struct(">?Q")  # whether it is in Unix time, and the time
-_KINDS: Final = (b"\0", b"\1")  # the first byte of expiries in cluster time and in Unix time
+_EXPIRY: Final = struct.Struct(">?Q")  # (whether the time is Unix time, the time in ms)
+# The first byte of an encoded expiry: 0 for cluster time, 1 for Unix time.
+_KINDS: Final = (b"\0", b"\1")
 
 
 def next_field_expiries(value: Value | None) -> Sequence[ExpiryTime]:
-    """A hash's earliest field expiries, one per clock; none for other values."""
+    """Return a hash's earliest field expiry in cluster time and its earliest in Unix time.
+
+    Either may be missing. The result is empty for a value without expiring fields.
+    """
     if type(value) is not str or value[0] != EXPIRING_HASH.letter:
         return ()
     return _parse_next_expiries(unpack(value)[-1])
@@ -54,7 +60,7 @@ def _decode_expiry(data: bytes) -> ExpiryTime:
 class ExpiringFields:
     """A hash with expiring fields, as the running command sees it.
 
-    Methods named like those of ``BlockMap`` do the same on the fields that have not expired.
+    The methods that ``BlockMap`` also has work as they do there, but ignore expired fields.
     """
 
     def __init__(
@@ -66,12 +72,14 @@ class ExpiringFields:
         order: bytes = b"",
         next_: bytes = b"",
     ) -> None:
-        """The parts may be those of an ordinary hash, too."""
+        """Open a hash from the parts of its stored value. An ordinary hash has only ``values``."""
         self.values = BlockMap(blocks, values)
         self._expiries = BlockMap(blocks, expiries)
         self._order = BlockMap(blocks, order)
-        self._next_part: bytes | None = next_  # None: the expiries have changed
-        self._next = _parse_next_expiries(next_)  # as they were when the command began
+        # The encoded earliest expiries. None if they must be recomputed, because an expiry changed.
+        self._next_part: bytes | None = next_
+        # The earliest expiries as they were when the command began.
+        self._next = _parse_next_expiries(next_)
         self._blocks = blocks
         self._context = context
 
@@ -88,7 +96,10 @@ class ExpiringFields:
     # ---- Expired fields ----
 
     def _expired_ranks(self, now_ms: int) -> Sequence[range]:
-        """The ranks in ``_order`` of the expiries that have passed by ``now_ms``."""
+        """Return the ranges of ranks in ``_order`` whose expiries have passed by ``now_ms``.
+
+        There is one range for expiries in cluster time, and one for those in Unix time.
+        """
         if not any(map(self._context.has_passed, self._next)):
             return ()
         rank, unix_ms = self._order.rank, now_ms + self._context.clock_offset_ms
@@ -98,7 +109,10 @@ class ExpiringFields:
         )
 
     def _count_expired(self) -> int:
-        """Raises ExpiredKeysError if a field expired after the log's latest timestamp."""
+        """Return the number of expired fields.
+
+        For a read, raise ExpiredKeysError if a field expired after the log's latest timestamp.
+        """
         context = self._context
         count = sum(map(len, self._expired_ranks(context.now_ms)))
         if context.if_expired == "report" and count > sum(
@@ -119,8 +133,12 @@ class ExpiringFields:
         return [name[_EXPIRY.size :] for name, _ in self._order.slice(start, stop)]
 
     def has_live_fields(self) -> bool:
-        """Whether any field is unexpired. Raises ExpiredKeysError only if the answer depends on it."""
-        # It is free of charge: KEYS and SCAN ask too, and can't continue on a snapshot of their keys.
+        """Return whether any field has not expired.
+
+        Raises ExpiredKeysError only if the last fields expired after the log's latest timestamp.
+        """
+        # Suspend the read budget. KEYS and SCAN get here too, and a LongReadError would be of no
+        # use to them, because they can't be retried on a snapshot of a few keys.
         blocks = self._blocks
         budget, blocks.read_budget = blocks.read_budget, NO_LIMIT
         try:
@@ -130,9 +148,9 @@ class ExpiringFields:
             blocks.read_budget = budget
 
     def purge(self, count_max: int) -> Sequence[bytes]:
-        """Remove fields that have expired; returns their names."""
+        """Remove up to ``count_max`` expired fields, and return their names."""
         names: list[bytes] = []
-        # From the end, so that the other ranks stay valid.
+        # Delete the later range first, so that the ranks of the earlier range stay valid.
         for ranks in reversed(self._expired_ranks(self._context.now_ms)):
             stop = min(ranks.stop, ranks.start + count_max - len(names))
             names += self._names(ranks.start, stop)
@@ -161,7 +179,7 @@ class ExpiringFields:
         return expires_at is not None and self._context.check_expired(expires_at)
 
     def expiry_of(self, name: bytes) -> ExpiryTime | None:
-        """When a field expires; None: never."""
+        """Return when a field expires, or None if it has no expiry."""
         data = self._expiries.get(name)
         return None if data is None else _decode_expiry(data)
 
@@ -179,7 +197,8 @@ class ExpiringFields:
 
     def sample(self, ranks: Iterable[int]) -> list[Pair]:
         gone = sorted(map(self.values.rank, self._expired_names()))
-        left = [rank - at for at, rank in enumerate(gone)]  # how many are alive before each
+        # The number of live fields before each expired field.
+        left = [rank - at for at, rank in enumerate(gone)]
         return self.values.at_ranks(rank + bisect_right(left, rank) for rank in ranks)
 
     def scan(self, position: int, count: int) -> tuple[list[Pair], int]:
@@ -208,7 +227,11 @@ class ExpiringFields:
         return self.values.remove(name)
 
     def set_expiry(self, name: bytes, expires_at: ExpiryTime | None) -> None:
-        """Set a field's expiry, which must not have passed; None: never."""
+        """Set a field's expiry, or remove it if ``expires_at`` is None.
+
+        The time must not have passed yet if this object is read again, because it would not count
+        the field as expired.
+        """
         old, new = (
             self._expiries.get(name),
             None if expires_at is None else _encode_expiry(expires_at),

@@ -1,4 +1,4 @@
-"""Draws random keys for eviction, which a dict can't do.
+"""Draws random keys for eviction. A dict has no fast way to pick a random key.
 
 Each node has its own samplers, so nothing in them may affect how a log entry is applied.
 """
@@ -10,28 +10,30 @@ from typing import Final
 
 from kvstore.data.table.key_table import KeyTable
 
-# A window has whole shards, and at least so many keys if there are.
+# A window consists of whole shards, and has at least this many keys if the table does.
 _WINDOW_KEYS_MIN: Final = 256
-# A window serves one draw for so many of its keys. That pays for listing them, and leaves few keys
-# that were written since.
+# A window is used for one draw per this many of its keys, and then replaced. That amortizes the
+# cost of listing the keys, and replaces the window before many new keys are missing from it.
 _KEYS_PER_DRAW: Final = 16
 
 
 class KeySampler:
-    """Draws from a table's keys in constant time on average. Writes need not tell it anything.
+    """Draws random keys from a table, in amortized constant time and at no cost to writes.
 
-    A shard is a random sample of all keys already. So it draws from a *window*, the list of a few
-    shards' keys, which moves through the table.
+    Keys are assigned to the table's shards by a hash, so each shard is already a random sample. The
+    sampler lists the keys of a few shards, called the *window*, and draws from that list. From time
+    to time it moves the window on to the next shards.
     """
 
     def __init__(self, table: KeyTable, *, only_expiring: bool) -> None:
         self._table = table
         self._only_expiring = only_expiring
         self._removed: set[bytes] = set()
-        # While most keys are removed: all others, and some that were removed since.
+        # Used once most keys are excluded by ``remove``. It lists all remaining keys, and possibly
+        # excluded keys that no draw has hit yet.
         self._rest: list[bytes] | None = None
         self._window: tuple[bytes, ...] = ()
-        self._draws_left = 0  # from this window
+        self._draws_left = 0  # draws until the window moves
         self._next_shard = 0
 
     @property
@@ -40,7 +42,7 @@ class KeySampler:
         return (table.expiries.count if self._only_expiring else table.count) - len(self._removed)
 
     def remove(self, key: bytes) -> None:
-        """Leave a key out of the draws. ``add`` it again before the table changes."""
+        """Exclude a key from the draws. The caller must ``add`` it back before the table changes."""
         self._removed.add(key)
 
     def add(self, key: bytes) -> None:
@@ -49,7 +51,7 @@ class KeySampler:
         self._rest = None
 
     def draw(self, uniform: Callable[[], float]) -> bytes | None:
-        """A random key; None if there is none. ``uniform`` gives random numbers in [0, 1)."""
+        """Return a random key, or None if there is none. ``uniform`` returns numbers in [0, 1)."""
         if not self.count:
             return None
         if len(self._removed) > self.count:
@@ -60,7 +62,11 @@ class KeySampler:
         return key
 
     def _draw_from_rest(self, uniform: Callable[[], float]) -> bytes:
-        """Draw without meeting a removed key twice. The removals have paid for the list."""
+        """Draw a key when most keys are excluded, so that retrying at random would be slow.
+
+        This lists all keys once, a cost that the many calls of ``remove`` amortize. An excluded key
+        is dropped from the list when a draw first hits it.
+        """
         if self._rest is None:
             self._rest = [*(self._table.expiries if self._only_expiring else self._table)]
         rest = self._rest

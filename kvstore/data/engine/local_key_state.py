@@ -1,7 +1,8 @@
 """``LocalKeyState``: what one node knows about keys beside the replicated state.
 
-No command's effect depends on it, and it is not saved. It belongs to the node, so it outlives a
-snapshot install: ``kvstore/state/local/local_state.py`` has the rest.
+No command's effect depends on this state, and it is not saved. It belongs to the node rather than
+to the store, so it outlives a snapshot install. ``kvstore/state/local/local_state.py`` has the
+node's other local state.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ class WatchedKeys:
     """The keys that a client WATCHes, with the versions that it saw."""
 
     def __init__(self) -> None:
-        # By database and key; 0: there was no such key.
+        # The version of each (database, key) at the time of WATCH; 0 if the key did not exist.
         self.versions: dict[tuple[int, bytes], int] = {}
-        self.size_bytes = 0  # an upper bound on what they add to an EXEC
-        # Whether something has happened that the versions may not show later: a key came, and may
-        # have gone again, or the databases were swapped.
+        self.size_bytes = 0  # an upper bound on what these keys add to the log entry of EXEC
+        # Set when a watched key is written or its database is swapped. Comparing versions at EXEC
+        # could miss that, for example if a key was created and deleted again.
         self.is_touched = False
 
 
@@ -30,8 +31,9 @@ class LocalKeyState:
     """A node's keyspace statistics, LRU/LFU data, and the keys that its clients watch or await."""
 
     def __init__(self) -> None:
-        self.removed_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
-        # The keys and hash fields that got an expiry and had none: the purge has to keep up with it.
+        self.removed_counts = {"expired": 0, "evicted": 0}  # keys removed by expiry or eviction
+        # How many keys and hash fields without an expiry have been given one. The purge of expired
+        # keys has to keep up with this rate.
         self.new_expiries_count = 0
         self.hits = 0  # keyspace_hits
         self.misses = 0
@@ -40,16 +42,16 @@ class LocalKeyState:
         # By database and key: the WATCHes, and the queues of blocked clients.
         self.watches: defaultdict[int, dict[bytes, set[WatchedKeys]]] = defaultdict(dict)
         self.awaited: defaultdict[int, dict[bytes, Any]] = defaultdict(dict)
-        # The awaited keys that have changed, with their database.
+        # The (database, key) pairs that have changed while clients were blocked on them.
         self.ready_keys: dict[tuple[int, bytes], None] = {}
 
     @property
     def has_blocked_clients(self) -> bool:
         """Whether a client of this node is blocked on a key. Any thread may ask."""
-        return any([*self.awaited.values()])  # a copy: another thread may add a database
+        return any([*self.awaited.values()])  # copy, as another thread may add a database
 
     def touch_all_watches(self) -> None:
-        """Invalidate every WATCH, because another state has replaced the watched one."""
+        """Invalidate every WATCH, because the whole state was replaced, as by a snapshot install."""
         for watches in self.watches.values():
             for watched in chain.from_iterable(watches.values()):
                 watched.is_touched = True

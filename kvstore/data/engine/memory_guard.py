@@ -1,12 +1,14 @@
 """Refuses a command that would create more than fits into ``--max-memory``.
 
-Admission sees only the size of a request, and SETBIT, COPY or SUNIONSTORE create far more. How much
-depends on the state that the command meets, which an earlier command of the same transaction may
-change. So the command itself asks, before it changes anything: see ``Keyspace.require_memory``.
-``kvstore/state/dry_run.py`` makes that one decision for a whole transaction or script.
+When a node admits a request, it knows only the request's size. But SETBIT, COPY or SUNIONSTORE can
+create far more data than that. How much depends on the state, which an earlier command of the same
+transaction may change. So the command itself checks the limit before it changes anything: see
+``Keyspace.require_memory``. ``kvstore/state/dry_run.py`` turns those checks into a single decision
+for a whole transaction or script.
 
-Rule: all nodes decide alike. The limit is the one in the log entry, not that of the node that
-applies it, and all sizes follow from the state and from ``kvstore/data/engine/memory_constants.py``.
+Rule: all nodes must decide alike. So the limit comes from the log entry, not from the settings of
+the node that applies it. All sizes follow from the state and from
+``kvstore/data/engine/memory_constants.py``.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ from kvstore.data.engine.memory_constants import (
 )
 from kvstore.errors import OutOfMemoryError
 
-# A cache is not emptied for temporary copies that take more than this share of it.
+# If a refused command needs more than 1/_TEMPORARY_SHARE of the limit for temporary copies, no keys
+# are evicted to make room for it.
 _TEMPORARY_SHARE: Final = 3
 
 
@@ -28,17 +31,20 @@ class MemoryGuard:
     """The memory limit of the running command. All databases of a store share one."""
 
     def __init__(self) -> None:
-        self.bytes_max = 0  # for the data and the command's temporary copies; 0: no limit
+        # The limit for the data plus the command's temporary copies; 0 means no limit.
+        self.bytes_max = 0
         # ---- Not replicated: they tell this node how much to evict ----
-        self.granted_bytes = 0  # what commands were allowed to create, until eviction resets it
-        # What a refused command needs, if eviction should make room for its retry; and since when.
+        # The memory that commands were allowed to create since eviction last reset this counter.
+        self.granted_bytes = 0
+        # How much memory eviction should free for the retry of a refused command, and when that
+        # command was refused.
         self.wanted_bytes = self.wanted_ms = 0
 
     def copy_wanted_from(self, other: MemoryGuard) -> None:
         self.wanted_bytes, self.wanted_ms = other.wanted_bytes, other.wanted_ms
 
     def require(self, used_bytes: int, kept_bytes: int, temporary_bytes: int, now_ms: int) -> None:
-        """Raises OutOfMemoryError unless this much fits beside the data."""
+        """Raise OutOfMemoryError unless the kept and temporary bytes fit on top of ``used_bytes``."""
         needed_bytes = kept_bytes + temporary_bytes
         if not self.bytes_max or used_bytes + needed_bytes <= self.bytes_max:
             self.granted_bytes += kept_bytes
@@ -60,5 +66,5 @@ def build_bytes(count: int, size_bytes: int) -> int:
 
 
 def read_bytes(count: int, size_bytes: int) -> int:
-    """The temporary memory for holding the elements of such a collection in one list or dict."""
+    """The temporary memory for holding ``count`` elements of ``size_bytes`` in one list or dict."""
     return count * READ_ELEMENT_BYTES + size_bytes

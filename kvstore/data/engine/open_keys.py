@@ -1,13 +1,17 @@
-"""``OpenKey``: a key's collection, kept in decoded form for the next commands.
+"""``OpenKey``: a key's collection, cached in decoded form for the next commands.
 
-A queue's commands go to a few keys. ``Keyspace.open`` decodes each of them once, and
-``Keyspace.update`` then writes its record without reading the old one.
+The commands of a job queue go to the same few keys again and again. ``Keyspace.open`` decodes such
+a key once, and ``Keyspace.update`` then writes its new record without decoding the old one. A key
+in this cache is *open*.
 
-Rule 1: nothing depends on which keys are open, as that differs between nodes. An open key counts only
-while the table has the very record that it was made from, and while its collection has the parts of
-that record. So a command need not report that it replaces a key, or leaves a change unsaved.
-Rule 2: keys are closed when a collection gets or loses its blocks, and a command does not open its
-key again before ``update``. So ``update`` of an open key changes no index.
+Rule 1: no result may depend on which keys are open, because that differs between nodes. A cache
+entry is valid only while the table still holds the identical record object, and the collection's
+parts still equal those in the record. So a command that replaces a key, or abandons a change, need
+not invalidate the cache.
+
+Rule 2: the cache is cleared whenever a collection gets or loses its blocks, and a command does not
+open its key again before it calls ``update``. So ``update`` of an open key never has to change the
+index of keys with blocks.
 """
 
 from __future__ import annotations
@@ -29,15 +33,18 @@ from kvstore.data.table.records import (
     unpack_header,
 )
 
-# Together they bound the memory of a store's open keys at a few megabytes.
+# These two limits keep a store's cache of open keys within a few megabytes.
 OPEN_KEYS_MAX: Final = 100
 OPEN_NAME_BYTES_MAX: Final = 1024
 
-MISSING: Final = b""  # in place of the record of a key that has none
+MISSING: Final = b""  # stands for the record of a key that does not exist
 
 
 class OpenKey:
-    """A key's record and the collection in it. The key may be missing: the collection is then empty."""
+    """A cached key: its stored record, and the decoded collection.
+
+    A key that does not exist can be cached too, with an empty collection.
+    """
 
     __slots__ = (
         "_crc",
@@ -62,16 +69,17 @@ class OpenKey:
         parts: Sequence[bytes],
         collection: Any,
     ) -> None:
-        self.keyspace = keyspace  # the databases of a store share their open keys
-        self.shard_number = shard_number  # in ``KeyTable.shard_at``
-        self.record = record  # MISSING if there is none
+        self.keyspace = keyspace  # needed because all databases share one cache
+        self.shard_number = shard_number  # the key's index in ``KeyTable.shard_at``
+        self.record = record  # MISSING if the key does not exist
         self.kind = kind
-        self.parts = parts  # those in the record
+        self.parts = parts  # the value's parts as they are in ``record``
         self.collection = collection
         self.expiry: ExpiryTime | None = None
         if record and record[0] & EXPIRES:
             self.expiry = unpack_expiring_header(record)[1]
-        self._weight = 0  # of the key in ``record_hash``; 0 until a write needs the terms of that
+        # The key's multiplier in ``record_hash``. It is 0 until the first write computes it.
+        self._weight = 0
 
     def _decode_hash_terms(self, key: bytes) -> None:
         record = self.record
@@ -87,9 +95,9 @@ class OpenKey:
         self._crc = crc32(self._data, weight)
 
     def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
-        """Make ``record`` the key's next one. Returns by how much its ``record_hash`` has grown.
+        """Rebuild ``record`` with a new version and new parts. Return the change of its hash.
 
-        None keeps the version, or the parts.
+        If ``version`` or ``parts`` is None, the old value is kept.
         """
         if not self._weight:
             self._decode_hash_terms(key)
@@ -109,6 +117,10 @@ class OpenKey:
         return change
 
     def mark_deleted(self) -> None:
-        """Keep the key open as a missing one: a queue's lists are emptied and filled all the time."""
+        """Record that the key was deleted, but keep it cached.
+
+        The list of a job queue is emptied and refilled all the time, so it will soon be needed
+        again.
+        """
         self.record, self.expiry, self.parts = MISSING, None, self.kind.empty
         self._version = self._crc = 0

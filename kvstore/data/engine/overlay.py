@@ -1,10 +1,11 @@
 """``Overlay``: a copy-on-write view of a store's databases, on which commands can be tried.
 
-A key is copied when a command first uses it, together with the index of its blocks. The blocks
+A key is copied when a command first uses it, together with the directory of its blocks. The blocks
 themselves are immutable, and shared. The overlay counts memory exactly as the store would.
 
-It does not list the keys that it has not copied, so it is for writes only. The caller holds the
-store lock for as long as it is in use.
+Iterating over an overlay yields only the keys that it has copied, so commands such as KEYS can't
+run on it. It is meant for writes. The caller holds the store lock for as long as the overlay is in
+use.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from kvstore.data.engine.value_types import Value, unpack
 
 
 class Overlay:
-    """The databases of a store as some writes would leave them. ``close`` frees it."""
+    """A scratch copy of a store's databases, for a dry run of writes. ``close`` frees it."""
 
     def __init__(self, base: Keyspace) -> None:
         """``base`` is any database of the store."""
@@ -30,7 +31,9 @@ class Overlay:
         self.blocks = base.blocks.overlay()
         self.databases: Databases[Keyspace] = Databases(self._new_database)
         self.databases.count = base.databases.count
-        for keys in base.databases:  # FLUSHALL and ``data_bytes`` visit only those that exist
+        # Databases are created on first use. Create them now, because FLUSHALL and ``data_bytes``
+        # visit only the existing ones.
+        for keys in base.databases:
             self.databases[keys.number]
 
     def _new_database(self, number: int) -> Keyspace:
@@ -54,7 +57,8 @@ class _OverlayKeyspace(Keyspace):
         self.overheads, self.memory_bytes = base.overheads, base.memory_bytes
         self._inline_bytes_max, self._record_hash = base._inline_bytes_max, base._record_hash
         self._base: Keyspace | None = base  # None after FLUSHDB
-        self._copied: set[bytes] = set()  # including those that the base lacks
+        # The keys that were already looked up in the base, including those that it did not have.
+        self._copied: set[bytes] = set()
 
     def _copy_on_first_use(self, key: bytes) -> None:
         if self._base is None or key in self._copied:

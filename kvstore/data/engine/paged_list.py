@@ -1,10 +1,11 @@
 """``PagedList``: a long list in which an insertion or deletion moves only the items of one page.
 
-A Python list moves all later items. In the directory of a queue with a million jobs, that would be
-megabytes for each new block. A list of a few pages stays a Python list, which is smaller and
-faster to index. The functions at the end of this file take either kind.
+An insertion into a Python list moves all later items. In the block directory of a queue with a
+million jobs, that would move megabytes for each new block. A list of only a few pages stays a
+Python list, which is smaller and faster to index. The functions at the end of this file accept both
+kinds.
 
-Rule: nothing may depend on where pages end, because that differs between nodes.
+Rule: no result may depend on where pages end, because that differs between nodes.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from typing import Any, ClassVar, Final, Self, TypeVar, overload
 _T = TypeVar("_T")
 
 _FIRST: Final = itemgetter(0)
-_FLAT_PAGES_MAX: Final = (
-    4  # up to this length, moving all items costs less than finding their pages
-)
-_SHRINK_FACTOR: Final = 8  # a page is joined with its neighbours at an eighth of its largest size
+# A list of up to this many pages stays a Python list, because moving all of its items costs less
+# than finding their pages.
+_FLAT_PAGES_MAX: Final = 4
+# A page that shrinks below 1/_SHRINK_FACTOR of the maximum size is merged with its neighbours.
+_SHRINK_FACTOR: Final = 8
 
 
 class PagedList(Sequence[_T]):
@@ -29,13 +31,14 @@ class PagedList(Sequence[_T]):
 
     __slots__ = ("_pages", "_starts")
 
-    page_items_max: ClassVar[int] = 8192  # moving so many takes about 2 µs
+    page_items_max: ClassVar[int] = 8192  # moving this many items takes about 2 µs
 
     def __init__(self, items: Iterable[_T]) -> None:
-        # Invariant: there is a page, and only an empty list has an empty one.
+        # Invariant: there is at least one page, and a page is empty only if the whole list is.
         self._pages: list[list[_T]] = []
-        # The position of each page's first item, and that of the list's end. An item's index is its
-        # position minus the first one, so the list can grow at its head without renumbering.
+        # The position of each page's first item, followed by the position of the list's end. An
+        # item's index is its position minus ``_starts[0]``. So the list can grow at its head
+        # without changing the positions of the later pages.
         self._starts: list[int] = []
         self._replace_pages(0, 0, self._cut([*items]))
 
@@ -79,12 +82,12 @@ class PagedList(Sequence[_T]):
         return copy
 
     def bisect_right(self: PagedList[bytes], item: bytes) -> int:
-        """How many items of a sorted list are at most ``item``."""
+        """Return how many items are less than or equal to ``item``. The list must be sorted."""
         number = bisect_right(self._pages, item, 1, key=_FIRST) - 1
         return self._starts[number] - self._starts[0] + bisect_right(self._pages[number], item)
 
     def _locate(self, at: int) -> tuple[int, int]:
-        """The number of an item's page, and its offset there. The end belongs to the last page."""
+        """Return (page number, offset in the page) for an index. ``len(self)`` is in the last page."""
         starts = self._starts
         position = at + (starts[0] if at >= 0 else starts[-1])
         number = bisect_right(starts, position, 0, len(self._pages)) - 1
@@ -100,7 +103,8 @@ class PagedList(Sequence[_T]):
             self._edit_page(number, offset, offset + stop - start, items)
             self._shift_starts(number, growth)
             return
-        # The neighbouring pages are cut again too, so that no page stays small.
+        # Split the items into pages anew, together with the neighbouring pages, so that no page
+        # stays small.
         first, end = max(number - 1, 0), self._locate(stop)[0] + 2
         joined = [*chain.from_iterable(self._pages[first:end])]
         skipped = self._starts[first] - self._starts[0]
@@ -108,7 +112,11 @@ class PagedList(Sequence[_T]):
         self._replace_pages(first, end, self._cut(joined))
 
     def _shift_starts(self, number: int, growth: int) -> None:
-        """Make room for a page's growth, on the side that has fewer pages."""
+        """Update ``_starts`` after page ``number`` has grown by ``growth`` items.
+
+        Either the positions before the page move down, or those after it move up, whichever are
+        fewer.
+        """
         starts, after = self._starts, number + 1
         if 2 * after <= len(starts):
             starts[:after] = [start - growth for start in starts[:after]]
@@ -130,11 +138,14 @@ class PagedList(Sequence[_T]):
 
 
 class PagedCounts(PagedList[int]):
-    """The element counts of blocks. Each page has its sum, so a rank is found without adding up all."""
+    """The element counts of a collection's blocks, in pages.
+
+    The sum of each page is stored, so finding the block for a rank need not add up all counts.
+    """
 
     __slots__ = ("_sums",)
 
-    page_items_max = 512  # a search adds up one page
+    page_items_max = 512  # smaller, because each search sums the counts of one page
 
     def __init__(self, items: Iterable[int]) -> None:
         self._sums: list[int] = []
@@ -152,7 +163,7 @@ class PagedCounts(PagedList[int]):
         return sum(self._sums[:number]) + sum(self._pages[number][:offset])
 
     def find_rank(self, rank: int, total: int) -> tuple[int, int]:
-        """See the function ``find_rank``."""
+        """Return (block index, rank within that block) for an element's rank among ``total``."""
         number, rank = find_rank(self._sums, rank, total)
         offset, rank = find_rank(self._pages[number], rank, self._sums[number])
         return self._starts[number] - self._starts[0] + offset, rank
@@ -167,20 +178,21 @@ class PagedCounts(PagedList[int]):
 
 
 def paged_if_long(items: list[_T] | PagedList[_T]) -> list[_T] | PagedList[_T]:
-    """The list itself, or its items in pages if it is long."""
+    """Convert a long Python list to a ``PagedList``. Return any other list as it is."""
     is_long = isinstance(items, list) and len(items) > _FLAT_PAGES_MAX * PagedList.page_items_max
     return PagedList(items) if is_long else items
 
 
 def count_up_to(items: list[bytes] | PagedList[bytes], item: bytes) -> int:
-    """How many items of a sorted list are at most ``item``."""
+    """Return how many items of a sorted list are less than or equal to ``item``."""
     return bisect_right(items, item) if isinstance(items, list) else items.bisect_right(item)
 
 
 def find_rank(counts: list[int] | PagedCounts, rank: int, total: int) -> tuple[int, int]:
-    """The index of the count that covers an element, and the element's rank within that count.
+    """Return (block index, rank within that block) for the element with this overall rank.
 
-    ``total`` is the sum of all counts. They are added up from the nearer end.
+    ``counts`` has the number of elements in each block, and ``total`` is their sum. The search
+    starts from the nearer end.
     """
     if not isinstance(counts, list):
         return counts.find_rank(rank, total)

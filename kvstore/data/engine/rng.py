@@ -15,7 +15,8 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import TooLargeError
 from kvstore.version import DRAWS_LEVEL
 
-# With repeated elements a reply could be longer than any collection.
+# The limit for a negative count, which allows repeats. Without a limit, a small collection could
+# give a reply of any size.
 REPEATED_MAX: Final = 100_000
 
 _MASK: Final = 2**64 - 1
@@ -35,10 +36,11 @@ class DeterministicRng:
 
     @classmethod
     def for_write(cls, context: ExecutionContext, key: bytes, length: int) -> DeterministicRng:
-        """The generator for a write that is about to remove members of a key with this length.
+        """Return the generator for a write that removes random members from a set of this length.
 
-        All commands of a transaction or script have the same revision, so their draws are numbered.
-        Call this only if the write changes the key: a script's other calls are not in the log.
+        All commands of a transaction or script have the same revision, so a counter makes their
+        seeds differ. Call this only if the write will change the key. A script's calls that change
+        nothing are not logged, so they would advance the counter on one node only.
         """
         seed = crc32(b"%d %d %b" % (context.next_revision, length, key))
         if context.level < DRAWS_LEVEL:
@@ -49,7 +51,7 @@ class DeterministicRng:
         return cls(number << 32 | seed)
 
     def below(self, limit: int) -> int:
-        """A number from 0 to before ``limit``, each as likely as the others."""
+        """Return a uniformly distributed integer in [0, limit)."""
         self._state = (self._state + 0x9E3779B97F4A7C15) & _MASK
         number = self._state
         number = (number ^ number >> 30) * 0xBF58476D1CE4E5B9 & _MASK
@@ -76,8 +78,12 @@ class DeterministicRng:
 
 
 def random_ranks_for_read(keys: Keyspace, length: int, count: int | None) -> list[int]:
-    """``DeterministicRng.sample_ranks`` for a read; None: one rank. Raises LongReadError."""
+    """Draw random ranks below ``length`` for a read; one rank if ``count`` is None.
+
+    Raises LongReadError. See ``DeterministicRng.sample_ranks`` for the meaning of ``count``.
+    """
     count = 1 if count is None else count
     drawn_count = 0 if count >= length else abs(count)
-    keys.blocks.charge_read(drawn_count)  # drawing the ranks alone could stall others
+    # Charge the read budget first, because just drawing many ranks could stall other clients.
+    keys.blocks.charge_read(drawn_count)
     return DeterministicRng.for_read(keys.context).sample_ranks(length, count)

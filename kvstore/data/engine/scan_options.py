@@ -25,7 +25,7 @@ def parse_cursor(text: bytes) -> int:
 
 
 def check_cursor(argv: Argv) -> None:
-    """For HSCAN, SSCAN and ZSCAN. Raises BadRequestError."""
+    """Validate the cursor of HSCAN, SSCAN or ZSCAN. Raises BadRequestError."""
     parse_cursor(argv[2])
 
 
@@ -33,9 +33,9 @@ class ScanOptions(NamedTuple):
     """The options of SCAN, HSCAN, SSCAN and ZSCAN."""
 
     pattern: bytes = b"*"
-    count_min: int = 10  # to look at; the reply has those that match
-    type: str | None = None  # of the values, for SCAN
-    no_values: bool = False  # HSCAN shows fields alone
+    count_min: int = 10  # COUNT: how many elements to examine, before MATCH filters them
+    type: str | None = None  # TYPE: return only keys of this type (SCAN only)
+    no_values: bool = False  # NOVALUES: return fields without their values (HSCAN only)
 
 
 _DEFAULTS: Final = ScanOptions()
@@ -69,13 +69,13 @@ class Scannable(Protocol[Value]):
     def __len__(self) -> int: ...
 
     def scan(self, position: int, count: int) -> tuple[list[tuple[bytes, Value]], int]:
-        """At least ``count`` pairs, and the next cursor (0 at the start and the end)."""
+        """Return about ``count`` pairs and the next cursor. A scan starts and ends with cursor 0."""
 
 
 def scan_collection(names: Scannable[Value], argv: Argv) -> tuple[bytes, list[tuple[bytes, Value]]]:
-    """The next cursor of HSCAN, SSCAN or ZSCAN, and the pairs that match.
+    """Do one step of HSCAN, SSCAN or ZSCAN. Return the next cursor and the matching pairs.
 
-    Raises BadRequestError for wrong options, but as in Redis only if there is a collection.
+    Raises BadRequestError for wrong options. As in Redis, they are checked only if the key exists.
     """
     position = parse_cursor(argv[2])
     if not len(names):

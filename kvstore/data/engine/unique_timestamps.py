@@ -1,17 +1,22 @@
 """Unique timestamps for TIME, because applications build ids from them.
 
-Redis runs one command after the other, so there two of them hardly ever see the same microsecond.
-Here several nodes answer TIME, and many scripts run at the time of one entry.
+Redis runs one command after the other, so two commands there hardly ever see the same microsecond.
+Here several nodes answer TIME at once, and many scripts run under the timestamp of one log entry.
+Each node, and the primary's script runner, is a *source* of timestamps.
 
-Rule 1: each source counts on from its last timestamp if its clock has not passed that yet.
-Rule 2: timestamps of different sources end with different digits. So sources need no coordination,
-and it does no harm if the next primary's clock is slightly behind. Three digits are for scripts, by
-the term of the primary that runs them, and the others for the nodes, and for the scripts that a
-secondary runs.
-Rule 3: if there are more members than digits for them, several share a digit, and take turns in the
-tens.
+Rule 1: a source never repeats a timestamp. If its clock has not passed its last timestamp yet, it
+counts up from that timestamp.
 
-Pure. The sources are ``kvstore/scripts/runner.py`` and ``kvstore/peers/time_command_clock.py``.
+Rule 2: the timestamps of different sources end in different digits. So sources need no
+coordination, and it does no harm if the next primary's clock is slightly behind. Scripts on the
+primary use 0, 1 or 2, depending on its term. The digits 3 to 9 belong to the nodes, and a script on
+a secondary uses that node's digit.
+
+Rule 3: with more than seven members, several nodes share a last digit. Their timestamps then differ
+in the tens.
+
+This module reads no clock. The sources are ``kvstore/scripts/runner.py`` and
+``kvstore/peers/time_command_clock.py``.
 """
 
 from __future__ import annotations
@@ -21,22 +26,24 @@ from typing import Final
 
 _SCRIPT_DIGITS: Final = 3
 _NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
-# Instead of a digit: these scripts run on a secondary, and get that node's timestamps.
+# Passed in place of a last digit for scripts that run on a secondary. They must ask that node for
+# their timestamps.
 ASK_FOR_TIME: Final = -1
-# If Unix time was set back by more than this, the timestamps follow it, as in Redis. Otherwise they
-# would stand still for that long.
+# If the system clock is set back by at least this much, the timestamps jump back with it, as in
+# Redis. Otherwise they would barely advance until the clock had caught up.
 CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
 def timestamp_digit_for_term(term: int) -> int:
-    """The last digit of what scripts get from TIME in this term."""
+    """Return the last digit of the timestamps that the primary's scripts get in this term."""
     return term % _SCRIPT_DIGITS
 
 
 def node_timestamp_slot(position: int, members_count: int) -> tuple[int, int]:
-    """The remainder and the modulus of a node's timestamps, by its position among the members.
+    """Return (remainder, modulus) for the node at this position among the members.
 
-    With up to seven members these are a last digit and 10, as in older versions.
+    The node uses only timestamps with ``timestamp % modulus == remainder``. With up to seven
+    members the modulus is 10, which is compatible with older versions.
     """
     group, digit = divmod(position, _NODE_DIGITS)
     groups_count = max(1, math.ceil(members_count / _NODE_DIGITS))
@@ -48,10 +55,10 @@ class UniqueTimestamps:
 
     def __init__(self) -> None:
         self._last_us = 0
-        self._latest_clock_us = 0  # the timestamps may run ahead of it
+        self._latest_clock_us = 0  # the highest clock reading; ``_last_us`` may be ahead of it
 
     def next(self, now_us: int, remainder: int, modulus: int = 10) -> int:
-        """The first unused timestamp from ``now_us`` on that has this remainder."""
+        """Return the first unused time ``t >= now_us`` with ``t % modulus == remainder``."""
         if now_us <= self._latest_clock_us - CLOCK_STEP_BACK_US:
             self._last_us = self._latest_clock_us = 0
         self._latest_clock_us = max(self._latest_clock_us, now_us)

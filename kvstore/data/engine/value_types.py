@@ -1,12 +1,11 @@
 """The value types, and how a value is packed in memory.
 
 An inline string is ``bytes``. Any other value is a ``str``: a letter for its type, then its
-*parts*, one character per byte. A part is inline content, or a pointer to blocks: see
-``kvstore/data/engine/blocks.py``.
+*parts*, one character per byte. A part is either inline content or a pointer to blocks.
 
-``str`` is used because Python's garbage collector skips dicts of such objects. A dict or an
-instance for each hash would make it visit every key: 60 ms for a million. On disk, too, the type
-tells a packed value from a string.
+``str`` is used because Python's garbage collector skips dicts that hold only such objects. With a
+dict or an instance for each hash, it would visit every key, which takes 60 ms for a million. On
+disk, too, text versus bytes distinguishes a packed value from a string.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ class ValueType:
 
     def __init__(self, letter: str, name: str, parts: int = 1) -> None:
         self.letter = letter
-        self.prefix, self.code = letter.encode(), ord(letter)  # the letter in a record
-        self.name = name  # as TYPE answers it
+        self.prefix, self.code = letter.encode(), ord(letter)  # the letter as bytes and as an int
+        self.name = name  # the name that TYPE returns
         self.parts = parts
         self.empty = (b"",) * parts  # the parts of a value without content
 
@@ -45,7 +44,8 @@ STREAM: Final = ValueType("x", "stream", parts=3)
 _TYPES: Final = {
     each.letter: each for each in (LONG_STRING, HASH, EXPIRING_HASH, LIST, SET, SORTED_SET, STREAM)
 }
-# The lengths of all parts but the last one, by the number of parts.
+# A packed value stores the lengths of all its parts but the last. These are the formats of those
+# lengths, by the number of parts.
 _LENGTHS: Final = {
     count: struct.Struct(f">{count - 1}I") for count in {kind.parts for kind in _TYPES.values()}
 }
@@ -61,7 +61,7 @@ class WrongTypeError(BadRequestError):
 
 
 def type_of(value: str) -> ValueType:
-    """Raises KeyError for a letter that no type has."""
+    """Return the type of a packed value. Raises KeyError for an unknown type letter."""
     return _TYPES[value[0]]
 
 
@@ -76,7 +76,7 @@ def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
 
 
 def pack_bytes(kind: ValueType, parts: Sequence[bytes]) -> bytes:
-    """Like ``pack``, as the bytes that a record has."""
+    """Like ``pack``, but return ``bytes``, the form in which a key's record holds the value."""
     if kind.parts == 1:
         return kind.prefix + parts[0]
     if kind.parts == 2:
@@ -86,12 +86,12 @@ def pack_bytes(kind: ValueType, parts: Sequence[bytes]) -> bytes:
 
 
 def unpack(value: str) -> tuple[bytes, ...]:
-    """The parts of a value."""
+    """Split a packed value into its parts, each either inline content or a pointer to blocks."""
     return unpack_bytes(_TYPES[value[0]], value.encode("latin-1"), 1)
 
 
 def unpack_bytes(kind: ValueType, data: bytes, start: int) -> tuple[bytes, ...]:
-    """The parts of a value in ``data``. ``start`` is the index after its letter."""
+    """Return the parts of a packed value in ``data``. ``start`` is just after its type letter."""
     if kind.parts == 1:
         return (data[start:],)
     lengths = _LENGTHS[kind.parts]
