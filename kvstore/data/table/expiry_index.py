@@ -1,10 +1,10 @@
-"""``ExpiryIndex``: names in the order of their expiries, in chunks.
+"""``ExpiryIndex``: key names in the order of their expiries, in chunks.
 
 The index is exact: a new expiry replaces the old one, so there is nothing stale to clean up. An
-entry takes about 21 bytes. It shares its name with the key table.
+entry takes about 21 bytes, because it shares the name object with the key table.
 
-A chunk is a tuple of names and an array of their expiries. The garbage collector skips tuples of
-bytes; it would walk lists, which takes 0.1 s for a million names.
+A chunk is a tuple of names and an array of their expiries. Tuples are used because the garbage
+collector skips tuples of bytes. It would walk lists, which takes 0.1 s for a million names.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from typing import Any, Final
 
 from kvstore.data.table.moved_objects import Originals, move_bytes, move_int
 
-# Each change copies the tuple of a chunk, so they are short.
+# Chunks are short, because each change copies the chunk's tuple.
 CHUNK_MAX: Final = 64
-_CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter one joins its neighbour
+_CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter chunk is merged with a neighbour
 _LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
-# A load sorts about the product of these at a time, which fits into the processor's cache.
+# ``load`` sorts about _SAMPLE_STEP * _SAMPLES_PER_PART entries at a time. That many fit into the
+# processor's cache.
 _SAMPLE_STEP: Final = 256
 _SAMPLES_PER_PART: Final = 16
 
@@ -33,16 +34,18 @@ class ExpiryIndex:
 
     def __init__(self) -> None:
         self.count = 0
-        # The chunks, at least one. Within a chunk, equal expiries are in any order.
+        # The chunks, as two parallel lists. There is always at least one chunk. Within a chunk,
+        # entries with equal expiries are in any order.
         self._names: list[tuple[bytes, ...]] = [()]
         self._expiries: list[array[int]] = [array("q")]
-        # The lowest entry that belongs in each chunk but the first.
+        # The lower bound of each chunk except the first, as a name and an expiry.
         self._bound_names: list[bytes] = []
         self._bound_expiries: list[int] = []
 
     def _chunk_of(self, expiry: int, name: bytes) -> int:
         bounds = self._bound_expiries
-        if not bounds or expiry > bounds[-1]:  # most keys get the same TTL as those before them
+        # The common case: most keys get the same TTL as earlier keys, and so expire last.
+        if not bounds or expiry > bounds[-1]:
             return len(bounds)
         at = bisect_right(bounds, expiry)
         if at and bounds[at - 1] == expiry:
@@ -54,7 +57,7 @@ class ExpiryIndex:
     # ---- Changes ----
 
     def add(self, expiry: int, name: bytes) -> None:
-        """Add an entry that is not there."""
+        """Add an entry, which must not exist yet."""
         chunk = self._chunk_of(expiry, name)
         names, expiries = self._names[chunk], self._expiries[chunk]
         if not names or expiry >= expiries[-1]:
@@ -70,10 +73,11 @@ class ExpiryIndex:
             self._split(chunk)
 
     def remove(self, expiry: int, name: bytes) -> bytes:
-        """Remove an entry that is there. Returns the object that it had as its name."""
+        """Remove an existing entry. Return its name object, which the caller can reuse."""
         chunk = self._chunk_of(expiry, name)
         names, expiries = self._names[chunk], self._expiries[chunk]
-        if names[0] == name and expiries[0] == expiry:  # keys often go in the order that they came
+        # The common case: keys are often removed in the order in which they were added.
+        if names[0] == name and expiries[0] == expiry:
             at, self._names[chunk] = 0, names[1:]
         else:
             at = names.index(name, bisect_left(expiries, expiry))
@@ -86,14 +90,17 @@ class ExpiryIndex:
         return names[at]
 
     def replace_name(self, expiry: int, name: bytes) -> None:
-        """Let an entry that is there have this equal object as its name."""
+        """Replace the name object of an existing entry with the equal object ``name``."""
         chunk = self._chunk_of(expiry, name)
         names = self._names[chunk]
         at = names.index(name, bisect_left(self._expiries[chunk], expiry))
         self._names[chunk] = (*names[:at], name, *names[at + 1 :])
 
     def defragment(self, first: int, count: int, *, moves_names: bool) -> Originals:
-        """Move some chunks. Returns nothing if there are none from ``first`` on."""
+        """Copy ``count`` chunks, from index ``first`` on, to new memory.
+
+        Return the replaced objects, or an empty tuple if ``first`` is past the last chunk.
+        """
         originals: list[object] = []
         for chunk in range(first, min(first + count, len(self._names))):
             names, expiries = self._names[chunk], self._expiries[chunk]
@@ -110,7 +117,8 @@ class ExpiryIndex:
     def _split(self, chunk: int) -> None:
         names, expiries = [*self._names[chunk]], self._expiries[chunk]
         half = len(names) // 2
-        # Only where a chunk begins does the order of equal expiries matter.
+        # Entries with equal expiries are unordered within a chunk. Sort those around the split by
+        # name, so that each lands on the correct side of the new bound.
         equal = slice(bisect_left(expiries, expiries[half]), bisect_right(expiries, expiries[half]))
         names[equal] = sorted(names[equal])
         self._names[chunk : chunk + 1] = tuple(names[:half]), tuple(names[half:])
@@ -136,12 +144,13 @@ class ExpiryIndex:
         del self._bound_names[0], self._bound_expiries[0]
 
     def _append_chunks(self, expiries: Sequence[int], names: Sequence[bytes]) -> None:
-        """Add entries, in any order, that expire later than all others."""
+        """Append unsorted entries as new chunks. They must all expire later than the existing ones."""
         order = sorted(range(len(names)), key=expiries.__getitem__)
         expiries, names = array("q", [expiries[at] for at in order]), [names[at] for at in order]
         sorted_to = 0
         for start in range(0, len(names), _LOADED_CHUNK):
-            # Only where a chunk begins does the order of equal expiries matter.
+            # Where entries with equal expiries span the start of a chunk, sort them by name, so
+            # that each lands on the correct side of the chunk's bound.
             if start >= sorted_to:
                 first = bisect_left(expiries, expiries[start], sorted_to, start)
                 sorted_to = bisect_right(expiries, expiries[start], start)
@@ -158,7 +167,10 @@ class ExpiryIndex:
         return chain.from_iterable(self._names)
 
     def between(self, low: int, high: int, *, reverse: bool = False) -> Iterator[Entry]:
-        """Yield the entries with an expiry in [low, high], in order. Change none meanwhile."""
+        """Yield the entries with an expiry in [low, high], in order.
+
+        The caller must not change the index while it iterates.
+        """
         bounds = self._bound_expiries
         chunks = range(bisect_left(bounds, low), bisect_right(bounds, high) + 1)
         for chunk in reversed(chunks) if reverse else chunks:
@@ -171,8 +183,9 @@ class ExpiryIndex:
         return sorted(zip(expiries[start:stop], names[start:stop], strict=True))
 
     def draw(self, uniform: Callable[[], float]) -> bytes:
-        """A random name; there must be one. ``uniform`` gives random numbers in [0, 1)."""
-        # Each chunk gets the same number of slots, so that each name is as likely as any other.
+        """Return a random name. The index must not be empty. ``uniform`` returns numbers in [0, 1)."""
+        # Treat all chunks as equally long, and retry if the draw is beyond a chunk's real end. That
+        # makes all names equally likely.
         slots = min(self.count, CHUNK_MAX)
         while True:
             chunk, at = divmod(int(uniform() * slots * len(self._names)), slots)
@@ -180,7 +193,7 @@ class ExpiryIndex:
                 return self._names[chunk][at]
 
     def sample_expiries(self, count: int) -> list[int]:
-        """About ``count`` evenly spread expiries. Any thread may call it, without a lock."""
+        """Return about ``count`` evenly spaced expiries. Any thread may call this without a lock."""
         step = self.count // count + 1
         chunk_step = step // _LOADED_CHUNK + 1
         found: list[int] = []
@@ -202,7 +215,8 @@ def _partition(
 ) -> Iterator[tuple[list[int], list[bytes]]]:
     """Divide entries into ascending ranges of expiries, by the quantiles of a sample.
 
-    One sort of them all would stop the other threads of a node that installs a snapshot.
+    The caller sorts each range separately. A single sort of all entries would hold the GIL, and
+    stall a running node that installs a snapshot.
     """
     bounds = sorted(expiries[::_SAMPLE_STEP])[_SAMPLES_PER_PART::_SAMPLES_PER_PART]
     parts = [(array("q"), list[bytes]()) for _ in range(len(bounds) + 1)]

@@ -1,11 +1,12 @@
 """``KeyTable``: the records of one database's keys, and the indexes on them.
 
-A dict grows by copying all its entries in one step. So a large table has SHARDS dicts, and a key's
-shard is the top bits of its CRC-32. Unlike ``hash``, that is the same on all nodes, so it is SCAN's
-order too. A small table is one dict, which keeps its keys in the order of their creation.
+A dict grows by copying all its entries in one step, which would stall the node. So a large table is
+split into SHARDS dicts, and the top bits of a key's CRC-32 select its shard. Unlike ``hash``, the
+CRC is the same on all nodes, so it also serves as SCAN's order. A small table is one dict, which
+keeps its keys in the order of their creation.
 
-The table knows nothing of commands, time or blocks: ``kvstore/data/engine/keyspace.py`` does. The
-caller holds the store lock.
+The table knows nothing of commands, time or blocks. Those are handled by
+``kvstore/data/engine/keyspace.py``. The caller holds the store lock.
 """
 
 from __future__ import annotations
@@ -38,35 +39,37 @@ from kvstore.data.table.scan_order import POSITION_BITS, POSITIONS, ScanOrder
 _SHARD_BITS: Final = 9
 SHARDS: Final = 1 << _SHARD_BITS
 SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
-UNSHARDED_KEYS_MAX: Final = 8192  # to distribute them takes 2 ms
-_MOVED_KEYS: Final = 100  # in the indexes, by one step of defragmentation
-_PROBES_MAX: Final = 16_000  # by one ``external_page``: about 2 ms
+UNSHARDED_KEYS_MAX: Final = 8192  # splitting this many keys into shards takes 2 ms
+_MOVED_KEYS: Final = 100  # index entries per step of defragmentation
+_PROBES_MAX: Final = 16_000  # keys that one ``external_page`` examines, in about 2 ms
 
 Row = tuple[bytes, int, int, bytes | str]  # key, version, expiry (0: none), value
 
 
 class _NoLiveStringError(Exception):
-    """A key of a bulk lookup has expired, or has another type."""
+    """A bulk lookup met a key that has expired, or is not an inline string."""
 
 
 class KeyTable:
-    """A mapping of keys to their rows, in which no change takes time in proportion to its size."""
+    """A mapping of keys to their rows. No change takes time in proportion to the table's size."""
 
     def __init__(self) -> None:
         self.count = 0
-        self.text_count = 0  # of the keys whose value is a ``str``
+        self.text_count = 0  # the number of keys whose value is a packed ``str``
         # The records by key: one dict, or SHARDS of them.
         self.shards: list[dict[bytes, bytes]] = [{}]
-        # The dict for each value of ``crc32(key) >> SHARD_SHIFT``, so that lookups need no case.
+        # The dict for each value of ``crc32(key) >> SHARD_SHIFT``. In a small table all entries are
+        # the same dict, so lookups need not check whether the table is sharded.
         self.shard_at = self.shards * SHARDS
-        # The values of SHARED records, by the same number.
+        # The long strings that are stored outside their (SHARED) records, by shard number and key.
         self._shared: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         self.expiries = ExpiryIndex()
-        self._scan_order: ScanOrder | None = None  # while somebody scans
+        self._scan_order: ScanOrder | None = None  # exists only while SCAN is in use
         # ---- Maintained by the keyspace, which knows what is in a value ----
-        self.field_expiries = ExpiryIndex()  # the next ones of each hash
+        self.field_expiries = ExpiryIndex()  # the earliest field expiries of each hash
         self.expiring_hashes_count = 0
-        self.keys_with_blocks: dict[bytes, None] = {}  # no set: the garbage collector skips this
+        # This is a dict rather than a set, because the garbage collector skips dicts of bytes.
+        self.keys_with_blocks: dict[bytes, None] = {}
 
     def __len__(self) -> int:
         return self.count
@@ -89,7 +92,10 @@ class KeyTable:
         return None if record is None else self.decode(key, record)
 
     def stored(self, key: bytes) -> list[bytes]:
-        """A key's record, followed by its string if that is SHARED. Empty if there is no such key."""
+        """Return a list with a key's record, plus its string if that is stored outside the record.
+
+        The list is empty if there is no such key.
+        """
         number = crc32(key) >> SHARD_SHIFT
         record = self.shard_at[number].get(key)
         if record is None:
@@ -100,7 +106,11 @@ class KeyTable:
         return (self.decode(*item) for shard in self.shards for item in shard.items())
 
     def decode(self, key: bytes, record: bytes, shared: bytes = b"") -> Row:
-        """The row of a key that has this record. Another table's SHARED record needs its string."""
+        """Decode a key's record into (key, version, expiry, value).
+
+        A SHARED record does not contain its string. If the record comes from another table, pass
+        the string as ``shared``.
+        """
         if record[0] & EXPIRES:
             kind, expiry, version = unpack_expiring_header(record)
             value = record[EXPIRING_HEADER_BYTES:]
@@ -121,11 +131,14 @@ class KeyTable:
     def live_strings(
         self, names: Sequence[bytes], now_ms: int, unix_ms: int
     ) -> tuple[list[bytes | None], int] | None:
-        """The value of each key, and how many are missing. None if one has expired or is a ``str``."""
+        """Return the string value of each key (None if missing), and the number of missing keys.
+
+        Return None instead if any key has expired, or holds anything but an inline string.
+        """
         low, high = live_string_bounds(now_ms, unix_ms) if self.expiries.count else (b"", b"")
         shard_at, missing = self.shard_at, list[bytes]()
         miss: Callable[[bytes], Any] = missing.append
-        # Every pipelined GET passes here, so the common cases make no call in Python.
+        # Every pipelined GET gets here, so the common cases avoid calls of Python functions.
         try:
             found = [
                 miss(name)
@@ -155,17 +168,21 @@ class KeyTable:
     def external_page(
         self, position: int, keys_max: int, string_bytes_min: int
     ) -> tuple[list[bytes], int]:
-        """Like ``ScanOrder.page``, for keys whose value is outside their record. It may be empty.
+        """Return a page of the keys whose value is outside their record, and the next cursor.
 
-        These are the keys with blocks, and SHARED strings of at least ``string_bytes_min``.
+        These are the keys with blocks, and the SHARED strings of at least ``string_bytes_min``. The
+        cursor works as in ``ScanOrder.page``. A page may be empty even if more keys follow.
         """
         found: list[bytes] = []
-        span, probes = SHARDS // len(self.shards), 0  # a dict has ``span`` shard numbers
-        # A page that is half full ends, because a shard that is cut is probed again for the next.
+        # Each dict covers ``span`` shard numbers: one in a sharded table, and all in a small table.
+        span, probes = SHARDS // len(self.shards), 0
+        # Stop once the page is half full. The next shard might not fit completely, and would then
+        # have to be examined again for the next page.
         while position < POSITIONS and 2 * len(found) < keys_max and probes < _PROBES_MAX:
             first = (position >> SHARD_SHIFT) // span * span
             shard, end = self.shard_at[first], first + span << SHARD_SHIFT
-            names = shard.keys() & self.keys_with_blocks.keys()  # iterates over the smaller one
+            # ``&`` iterates over the smaller side
+            names = shard.keys() & self.keys_with_blocks.keys()
             probes += min(len(shard), len(self.keys_with_blocks))
             for strings in filter(None, map(self._shared.get, range(first, first + span))):
                 names.update(key for key in strings if len(strings[key]) >= string_bytes_min)
@@ -178,12 +195,15 @@ class KeyTable:
         return found, position if position < POSITIONS else 0
 
     def random_key(self, below: Callable[[int], int]) -> bytes | None:
-        """A random key of a random shard; None if that is empty. ``below(n)`` draws from [0, n)."""
+        """Return a random key of a random shard, or None if that shard is empty.
+
+        ``below(n)`` returns a random integer in [0, n).
+        """
         shard = self.shard_at[below(SHARDS)]
         return next(islice(shard, below(len(shard)), None)) if shard else None
 
     def copy(self, without: Iterable[bytes]) -> KeyTable:
-        """A copy for lookups by key, less some keys. It has no indexes, so it can't be changed."""
+        """Return a copy that lacks the keys in ``without``. It has no indexes, so it is read-only."""
         copy = KeyTable()
         copy.count, copy.shards = self.count, [shard.copy() for shard in self.shards]
         copy.shard_at = copy.shards * (SHARDS // len(self.shards))
@@ -214,7 +234,9 @@ class KeyTable:
             if old_expiry:
                 key = self.expiries.remove(old_expiry, key)
             elif old is not None and len(self.shards) > 1:
-                del shard[key]  # or the dict and the index would each have a copy of the name
+                # A dict keeps its old key object on assignment. Delete the entry first, so that the
+                # dict and the expiry index share one copy of the name.
+                del shard[key]
             if expiry:
                 self.expiries.add(expiry, key)
         if isinstance(value, str):
@@ -234,7 +256,7 @@ class KeyTable:
         return old
 
     def put_names(self, names: Sequence[bytes]) -> None:
-        """Add these missing keys as empty strings, several times as fast as ``put`` would."""
+        """Add keys that do not exist yet, as empty strings. Several times as fast as ``put``."""
         self.count += len(names)
         if self.count > UNSHARDED_KEYS_MAX and len(self.shards) == 1:
             self._split()
@@ -244,7 +266,7 @@ class KeyTable:
         self._scan_order = None
 
     def remove_name(self, key: bytes) -> None:
-        """Remove a key that is still as ``put_names`` has added it."""
+        """Remove a key that ``put_names`` added, and that has not been changed since."""
         del self.shard_at[crc32(key) >> SHARD_SHIFT][key]
         self.count -= 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
@@ -278,7 +300,7 @@ class KeyTable:
             del self._shared[crc32(key) >> SHARD_SHIFT][key]
 
     def _split(self) -> None:
-        """Distribute the keys of the only dict. ``shard_at`` stays the same list."""
+        """Split the single dict of a small table into shards. ``shard_at`` is updated in place."""
         shards: list[dict[bytes, bytes]] = [{} for _ in range(SHARDS)]
         for key, record in self.shards[0].items():
             shards[crc32(key) >> SHARD_SHIFT][key] = record
@@ -286,7 +308,10 @@ class KeyTable:
         self._scan_order = None
 
     def defragment_shard(self, number: int) -> Iterator[Originals]:
-        """Move the keys and values of one of ``shards`` in steps, and keep their order."""
+        """Copy the keys and values of one shard to new memory, in steps, keeping their order.
+
+        Yields the replaced objects.
+        """
         old, span = self.shards[number], SHARDS // len(self.shards)
         names = [*map(move_bytes, old)]
         new = dict(zip(names, map(move_bytes, old.values()), strict=True))
@@ -299,8 +324,13 @@ class KeyTable:
             yield ()
 
     def _move_indexed(self, names: Sequence[bytes]) -> None:
-        """Let the indexes have these objects as the names of their keys, and move SHARED values."""
-        originals = []  # until the end, or each copy would take the place of the last original
+        """Make the indexes refer to these new name objects, and copy their SHARED strings.
+
+        This is a step of defragmentation.
+        """
+        # Keep the old strings alive until the end. Otherwise each copy would be allocated in the
+        # hole that the previous string just left.
+        originals = []
         for key in names:
             number = crc32(key) >> SHARD_SHIFT
             if (record := self.shard_at[number].get(key)) is None:
@@ -319,16 +349,15 @@ class KeyTable:
         plain_texts: Container[str],
         on_text: Callable[[bytes, str], None],
     ) -> tuple[int, int]:
-        """Fill an empty table. Returns the sum of ``record_hash``, and the length of all keys and
-        values.
+        """Fill an empty table. Return (sum of the record hashes, bytes of all keys and values).
 
-        ``on_text`` gets each value that is a ``str``, unless its first two characters are in
-        ``plain_texts``. Raises TypeError, ValueError or struct.error for rows that ``row`` can't
-        have returned.
+        ``on_text`` is called for each packed (``str``) value, unless its first two characters are
+        in ``plain_texts``. Raises TypeError, ValueError or struct.error for a malformed row.
         """
         total = size_bytes = count = text_count = 0
         names, expiries, shard_at = list[bytes](), array("q"), self.shard_at
-        # Like ``put`` and ``record_hash``, without the calls that would double the time of a start.
+        # ``put`` and ``record_hash`` are inlined, because the calls would double a node's start
+        # time.
         for key, version, expiry, value in rows:
             key_bytes, value_bytes = len(key), len(value)
             size_bytes += key_bytes + value_bytes

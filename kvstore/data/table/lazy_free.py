@@ -1,7 +1,8 @@
 """``LazyFree``: frees the keys of a flushed database, and large deleted values, a slice at a time.
 
-Python frees a container in one step, during which no other thread runs: half a second for two
-million keys. So the parts of a table or value outlive it here.
+Python frees a container in one step, during which no other thread runs. That takes half a second
+for two million keys. So this class keeps the inner containers of a deleted table or value alive,
+and releases them a few at a time.
 """
 
 from __future__ import annotations
@@ -13,26 +14,27 @@ from weakref import finalize
 
 from kvstore.data.table.key_table import KeyTable
 
-# One step frees about this many keys, index entries or blocks, in some 10 ms. At ten steps a second
-# that is faster than clients can write.
+# One step frees about this many keys, index entries or blocks, in about 10 ms. At ten steps a
+# second, that frees data faster than clients can write it.
 STEP_ITEMS: Final = 50_000
 
 
 class LazyFree:
-    """Memory that nothing uses any more. Any thread may add to it, and one calls ``step``."""
+    """A queue of unused memory to free. Any thread may add to it, and one thread calls ``step``."""
 
     def __init__(self) -> None:
         self._jobs: deque[Iterator[int]] = deque()
-        # Nothing calls ``step`` in a script worker, an offline tool, or a node that is starting.
+        # Until ``step`` is first called, nothing is queued and memory is freed at once. It is never
+        # called in a script worker or an offline tool, nor while a node starts.
         self._is_stepped = False
 
     def add(self, job: Iterator[int]) -> None:
-        """Take over a generator that frees some memory for each item count that it yields."""
+        """Queue a generator that frees some items at each step, and yields how many."""
         if self._is_stepped:
             self._jobs.append(job)
 
     def add_when_unused(self, table: KeyTable) -> None:
-        """Take over a table's parts when its last user, such as a save in flight, lets go of it."""
+        """Queue a table's contents for freeing once nothing, not even a running save, uses it."""
         if self._is_stepped and table.is_sharded:
             finalize(table, self._jobs.extend, [*map(release, table.parts())]).atexit = False
 
@@ -51,6 +53,9 @@ class LazyFree:
 
 
 def release(containers: list[Any]) -> Iterator[int]:
-    """Empty a list, and yield the length of each container that it had. Those are not changed."""
+    """Pop the containers off a list one by one, and yield the length of each.
+
+    The containers themselves are not modified, so anyone else who refers to one can still use it.
+    """
     while containers:
         yield len(containers.pop())

@@ -1,7 +1,8 @@
 """Copies of objects at new addresses, for ``kvstore/memory/defragmenter.py``.
 
-A step of defragmentation replaces objects by such copies, and returns the originals that are in
-Python's own arenas.
+To *move* an object is to replace it with such a copy. Each step of defragmentation moves some
+objects, and returns the *originals* that are in Python's own arenas. The defragmenter decides when
+to free those.
 """
 
 from __future__ import annotations
@@ -11,19 +12,20 @@ from typing import Final
 
 # The longest ``bytes`` that Python keeps in its arenas. Longer ones are in the C library's heap.
 ARENA_BYTES_MAX: Final = 479
-# From this size on, the hole of a deleted neighbor is mostly whole pages, which a trim frees.
+# Objects of this size or more are not moved. Deleting one frees mostly whole pages, which the C
+# library can return to the system without defragmentation.
 _UNMOVED_BYTES_MIN: Final = 16 * 1024
 
 Originals = tuple[object, ...]
 
 
 def move_bytes(data: bytes) -> bytes:
-    """An equal object in new memory."""
+    """Return a copy of ``data`` in newly allocated memory. Large data is returned as it is."""
     return b"".join((data, b"")) if len(data) < _UNMOVED_BYTES_MIN else data
 
 
 def move_int(number: int) -> int:
-    """An equal object in new memory, unless Python shares it."""
+    """Return a copy of ``number`` in newly allocated memory, unless it is a cached small int."""
     return number + 0
 
 

@@ -1,4 +1,7 @@
-"""A key's share of the state hash. Members of two versions compare the sum, so it never changes."""
+"""The hash of one key. The state hash is the sum of these hashes.
+
+Nodes of different versions compare their state hashes, so these functions must never change.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +11,27 @@ from hashlib import blake2b
 from typing import Any
 from zlib import crc32
 
-RecordHash = Callable[[bytes, bytes | str, int, int], int]  # of key, value, version and expiry
+RecordHash = Callable[[bytes, bytes | str, int, int], int]  # (key, value, version, expiry) -> hash
 
 
 def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
-    """The record hash above level 1. It detects bugs and bad memory, not attacks.
+    """Hash a key with its value, version and expiry, for cluster levels above 1.
 
-    The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the
-    same.
+    The hash detects bugs and bad memory, not attacks. It includes the key's length, because
+    otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``.
     """
-    if type(value) is str:  # the version enters linearly, so that it is cheap to update
+    # For a packed value the hash is linear in the version, so a new version needs no new CRC.
+    if type(value) is str:
         weight = version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
     return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + expires_at
 
 
 def version_hash_multiplier(key: bytes) -> int:
-    """An odd number for each key, so that two versions that were mixed up show."""
+    """Return the odd factor by which a key's version enters its hash.
+
+    The factor depends on the key, so that the state hash changes if two keys swap their versions.
+    """
     return crc32(key, len(key)) | 1
 
 
@@ -33,7 +40,7 @@ _unpack_hash = struct.Struct(">Q").unpack
 
 
 def legacy_record_hash(key: bytes, value: bytes | str, version: int, expires_at: int) -> int:
-    """The hash at level 1, which takes five times as long."""
+    """Hash a key as clusters at level 1 do. This takes five times as long as ``record_hash``."""
     hashed = blake2b(_pack_hash_header(len(key), version, expires_at) + key, digest_size=8)
     if isinstance(value, str):
         raise TypeError("there are no blocks before level 6")

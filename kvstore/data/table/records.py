@@ -2,8 +2,9 @@
 
     kind (1 byte) | expiry (8, only if the kind has EXPIRES) | version (8) | value
 
-As objects of their own, in a dict each, they would take 150 bytes more. A tuple would make the
-garbage collector visit every key. Records exist only in memory: the disk has rows.
+Storing the three as separate objects, in three dicts, would take 150 bytes more per key. A tuple
+would make the garbage collector visit every key. Records exist only in memory. On disk, a key is a
+row with separate fields.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-# The kinds. EXPIRES is added to any of them.
+# The kinds of record: STRING, TEXT and SHARED. EXPIRES is a flag that can be added to each.
 STRING: Final = 0
 EXPIRES: Final = 1
 TEXT: Final = 2  # a packed ``str``: see ``kvstore/data/engine/value_types.py``
-SHARED: Final = 4  # a string that is stored beside its record
+SHARED: Final = 4  # a string that is stored outside its record, so that reads can share it
 
-# Each read copies a value out of its record. A longer string is SHARED, or a few kilobytes of
-# requests for it could take gigabytes.
+# A string up to this size is embedded in its record, and each read copies it out. A longer string
+# is SHARED instead. Otherwise a few kilobytes of GET requests could allocate gigabytes of copies.
 EMBEDDED_BYTES_MAX: Final = 1024
 
 _HEADER: Final = struct.Struct(">Bq")
@@ -32,9 +33,11 @@ unpack_expiring_header: Final = _EXPIRING_HEADER.unpack_from
 
 
 def live_string_bounds(now_ms: int, unix_ms: int) -> tuple[bytes, bytes]:
-    """The half-open range in which exactly the records of unexpired STRINGs with an expiry sort.
+    """Return (low, high) for a quick test of whether a key is a live string with an expiry.
 
-    Negative expiries, which are in Unix time, sort after the others, the latest first.
+    ``low <= record < high`` holds exactly for the STRING records whose expiry has not passed. That
+    includes expiries in Unix time: they are negative, so their bytes sort after those in cluster
+    time, with the latest expiry first.
     """
     kind = STRING | EXPIRES
     return pack_header(kind, now_ms + 1), pack_header(kind, -max(unix_ms, 1))

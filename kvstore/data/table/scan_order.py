@@ -19,16 +19,18 @@ from zlib import crc32
 POSITION_BITS: Final = 32
 POSITIONS: Final = 2**POSITION_BITS
 PAGE_BYTES_MAX: Final = 1 << 20
-# A page ends with a *bucket*: a range of positions with at most so many keys, on average.
+# A page may end within a shard, but only at the end of a *bucket*. A bucket is a range of positions
+# that holds at most this many keys on average.
 _BUCKET_KEYS: Final = 16
-# So many scans can run side by side, and each sorts a shard only once.
+# How many sorted shards are cached. This many scans can run at once without sorting a shard twice.
 _SORTED_SHARDS_MAX: Final = 16
-# If so many keys come or go without a scan, writes stop paying for the order.
+# After this many keys are created or deleted without any SCAN, the sorted shards are dropped, so
+# that writes no longer have to update them.
 _CHANGES_MAX: Final = 10_000
 
 
 class _SortedShard:
-    """The names of one shard, by position."""
+    """The key names of one shard, sorted by their CRC-32."""
 
     def __init__(self, names: Collection[bytes]) -> None:
         self.names = sorted(names, key=crc32)
@@ -36,17 +38,21 @@ class _SortedShard:
 
 
 class ScanOrder:
-    """Pages of the keys in a table's shards. It keeps the shards sorted that were scanned last."""
+    """Divides a table's keys into pages for SCAN. It caches the most recently sorted shards."""
 
     def __init__(self, shards: Sequence[Collection[bytes]]) -> None:
-        """The shards divide the positions evenly. Their number is a power of two."""
+        """Each shard must cover an equal range of CRCs, and their number must be a power of two."""
         self._shards = shards
         self._shift = POSITION_BITS - (len(shards) - 1).bit_length()
-        self._sorted: dict[int, _SortedShard] = {}  # by number, the least recently used first
+        self._sorted: dict[int, _SortedShard] = {}  # by shard number, least recently used first
         self._changes_left = _CHANGES_MAX
 
     def touch(self, key: bytes, *, is_new: bool) -> bool:
-        """Record that a key was created or deleted. False: nobody scans any more, drop the order."""
+        """Record that a key was created or deleted.
+
+        Return False if there has been no scan for many changes. The caller should then drop this
+        object.
+        """
         position = crc32(key)
         if (shard := self._sorted.get(position >> self._shift)) is not None:
             at = bisect_left(shard.positions, position)
@@ -59,9 +65,10 @@ class ScanOrder:
         return self._changes_left > 0
 
     def page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
-        """The keys from ``position`` on, and the position after them, 0 at the end.
+        """Return the page of keys at the cursor ``position``, and the next cursor (0 at the end).
 
-        If the keys are long there are fewer than ``keys_min``: they will be compared with a pattern.
+        The page has at least ``keys_min`` keys, unless the table ends or the names reach
+        PAGE_BYTES_MAX. That limit bounds the time for matching them against a pattern.
         """
         self._changes_left = _CHANGES_MAX
         found: list[bytes] = []
@@ -74,7 +81,8 @@ class ScanOrder:
                 and len(names) < max(keys_min - len(found) + 1, _BUCKET_KEYS)
                 and sum(map(len, names)) <= bytes_left
             ):
-                position += 1 << self._shift  # all of them, so they need no sorting
+                # The page takes the whole shard, so the shard need not be sorted.
+                position += 1 << self._shift
             else:
                 names, position = self._bucket(number, position)
             found += names
@@ -82,7 +90,10 @@ class ScanOrder:
         return found, position if position < POSITIONS else 0
 
     def _bucket(self, number: int, position: int) -> tuple[list[bytes], int]:
-        """The keys from ``position`` to the end of its bucket, and that end."""
+        """Return the keys from ``position`` to the end of its bucket, and the position of that end.
+
+        A bucket is a range of CRCs within shard ``number`` that holds only a few keys.
+        """
         shard = self._sorted.pop(number, None) or _SortedShard(self._shards[number])
         self._sorted[number] = shard
         if len(self._sorted) > _SORTED_SHARDS_MAX:
