@@ -80,17 +80,17 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 # ---- Ranges ------------------------------------------------------------------------------------
 
 
-_CHUNK_BYTES: Final = 64 * 1024  # one chunk is processed without releasing the GIL
-_FIRST_SEARCH_BYTES: Final = 128  # a search often ends early
-_ELEMENT_BYTES: Final = 256  # that take as long as one element of a collection
+_CHUNK_BYTES: Final = 64 * 1024  # bounds how long one step holds the GIL
+_FIRST_SEARCH_BYTES: Final = 128  # BITPOS starts small, as it often finds its bit early
+_ELEMENT_BYTES: Final = 256  # this many bytes take as long as reading one element of a collection
 
 
 def _chunks(
     keys: Keyspace, value: bytes | LongString, span: range, size_bytes: int = _CHUNK_BYTES
 ) -> Iterator[tuple[int, int, bytes]]:
-    """Split a span of bits into chunks: (first position, end position, the bytes that have them).
+    """Yield a range of bits in chunks: (first bit, end bit, the bytes that contain those bits).
 
-    The chunks begin with this size, and grow up to _CHUNK_BYTES.
+    The first chunk has ``size_bytes``, and later ones grow up to _CHUNK_BYTES.
     """
     start = span.start
     while start < span.stop:
@@ -101,7 +101,7 @@ def _chunks(
 
 
 def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
-    """The positions of the bits that ``start end BYTE|BIT`` stands for. Raises BadRequestError."""
+    """Return the bit positions that ``start end [BYTE|BIT]`` selects. Raises BadRequestError."""
     if len(args) > 3:
         raise syntax_error()
     start = parse_int(args[0]) if args else 0
@@ -125,7 +125,8 @@ def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     if len(args) == 1:
         raise syntax_error()
     if len(args) in (2, 3) and parse_int(args[1]) < parse_int(args[0]) < 0:
-        return 0  # whatever the unit is, as in Redis
+        # As in Redis, a reversed negative range gives 0 before the unit is even validated.
+        return 0
     return sum(
         _read_bitfield(data, start % 8, stop - start).bit_count()
         for start, stop, data in _chunks(keys, value, _parse_bit_range(value, args))
@@ -150,12 +151,14 @@ def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
     if not span:
         return -1
     for start, stop, data in _chunks(keys, value, span, _FIRST_SEARCH_BYTES):
-        if data == (b"\0" if bit else b"\xff") * len(data):  # far quicker than making a number
+        # Skip a chunk without the wanted bit. Comparing bytes is much faster than converting them
+        # to an int.
+        if data == (b"\0" if bit else b"\xff") * len(data):
             continue
         bits = _read_bitfield(data, start % 8, stop - start)
         if found := bits if bit else bits ^ ((1 << stop - start) - 1):
             return stop - found.bit_length()
-    # Zeros follow the string, unless the end of the range was given.
+    # As in Redis, the string counts as padded with zeros, unless the range has an explicit end.
     return -1 if bit or len(argv) > 4 else 8 * len(value)
 
 
@@ -274,7 +277,7 @@ def _parse_field(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
             "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but "
             "i64 is."
         )
-    if offset.startswith(b"#"):  # the number of a field, if all have this size
+    if offset.startswith(b"#"):  # "#n" means the n-th field of this width
         offset = b"%d" % (parse_offset(offset[1:]) * bits)
     return found[1] == b"i", bits, parse_offset(offset, bits)
 
@@ -304,7 +307,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_BitfieldOperation
         if each.name == b"GET":
             replies.append(number)
             continue
-        # An unsigned field takes a negative number for one of 64 bits.
+        # As in Redis, SET on an unsigned field reads a negative number as unsigned 64-bit.
         amount = each.amount if each.is_signed else each.amount % (1 << 64)
         new_number = each.apply_overflow(amount if each.name == b"SET" else number + each.amount)
         if new_number is None:
@@ -330,7 +333,7 @@ def _read_bitfield(value: bytes | bytearray | LongString, offset: int, bits: int
 
 
 def _set_field(value: bytearray | LongString, offset: int, bits: int, number: int) -> None:
-    """Put a number into some bits of a string that is long enough."""
+    """Write a number into a bit field. The string must already be long enough."""
     first, end = offset // 8, (offset + bits + 7) // 8
     shift = 8 * end - offset - bits
     mask = ((1 << bits) - 1) << shift

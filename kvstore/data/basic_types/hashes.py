@@ -41,7 +41,7 @@ Fields = BlockMap | ExpiringFields
 
 
 def open_hash(keys: Keyspace, key: bytes) -> Fields:
-    """The fields that a key holds; none if there is no such key. Raises WrongTypeError."""
+    """Return the hash at a key, or an empty one if the key is missing. Raises WrongTypeError."""
     return keys.open(key, HASH, _from_parts)
 
 
@@ -113,7 +113,7 @@ def hstrlen(keys: Keyspace, key: bytes, field: bytes) -> Reply:
 
 
 def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
-    """How many fields to draw, and whether with their values; raises BadRequestError."""
+    """Return HRANDFIELD's count, and whether it has WITHVALUES. Raises BadRequestError."""
     return parse_sample_count(argv, b"WITHVALUES")
 
 
@@ -147,7 +147,7 @@ def hscan(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def parse_field_values(argv: Argv) -> Argv:
-    """Alternating fields and values. Raises BadRequestError for a field without a value."""
+    """Return the alternating fields and values. Raises BadRequestError if a value is missing."""
     if len(argv) % 2:
         raise wrong_arity(argv[0].decode())
     return argv[2:]
@@ -159,7 +159,7 @@ def parse_field_values(argv: Argv) -> Argv:
 def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
     """Sets fields of a hash. Returns how many are new."""
     fields = open_hash(keys, key)
-    if len(flat) == 2 and type(fields) is BlockMap:  # as most often: one field, and no expiries
+    if len(flat) == 2 and type(fields) is BlockMap:  # the common case: one field, no expiries
         old_value = fields.exchange(flat[0], flat[1])
         keys.update(key, HASH, (fields.part,), "hset")
         return 1 if old_value is None else 0
@@ -261,7 +261,7 @@ def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> R
 
 # ---- Fields that expire ------------------------------------------------------------------------
 
-# Redis' replies for one field.
+# The reply codes that HEXPIRE and its relatives give for each field, as in Redis.
 _NO_FIELD: Final = -2
 _NO_EXPIRY: Final = -1
 _NOT_MET: Final = 0
@@ -288,9 +288,10 @@ def parse_field_names(argv: Argv) -> Argv:
 
 
 def _split_fields(flat: Argv, width: int = 1) -> tuple[Argv, Argv]:
-    """Split into the options and the ``width`` arguments per field after ``FIELDS numfields``.
+    """Split arguments into the options and the list that follows ``FIELDS numfields``.
 
-    Options may stand on both sides. Raises BadRequestError.
+    That list has ``width`` arguments per field. Options may come before or after it. Raises
+    BadRequestError.
     """
     at = next((at for at, arg in enumerate(flat) if arg.upper() == b"FIELDS"), None)
     if at is None:
@@ -325,7 +326,7 @@ class ExpireFieldsOptions(NamedTuple):
 
 
 def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
-    """Raises BadRequestError."""
+    """Parse the arguments of HEXPIRE or one of its variants. Raises BadRequestError."""
     name = argv[0].upper()
     expiry = _parse_field_expiry(argv[2], name, name)
     options, names = _split_fields(argv[3:])
@@ -473,9 +474,10 @@ def hgetdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 def _parse_field_options(
     options: Argv, command: bytes, flags: frozenset[bytes], otherwise: bytes
 ) -> tuple[set[bytes], Expiry | None]:
-    """Parse the flags and the expiry. ``otherwise`` is the flag that excludes an expiry.
+    """Parse the options of HGETEX or HSETEX. Return the flags that were given, and the expiry.
 
-    Raises BadRequestError.
+    ``otherwise`` is the flag that can't be combined with an expiry: PERSIST or KEEPTTL. Raises
+    BadRequestError.
     """
     found: set[bytes] = set()
     expiry = None
@@ -508,7 +510,7 @@ class GetFieldsOptions(NamedTuple):
 
 
 def parse_hgetex(argv: Argv) -> GetFieldsOptions:
-    """Raises BadRequestError."""
+    """Parse the arguments of HGETEX. Raises BadRequestError."""
     options, names = _split_fields(argv[2:])
     flags, expiry = _parse_field_options(options, b"HGETEX", frozenset(), b"PERSIST")
     return GetFieldsOptions(b"PERSIST" in flags, expiry, names)
@@ -544,12 +546,12 @@ class SetFieldsOptions(NamedTuple):
     pairs: Sequence[tuple[bytes, bytes]]
     expiry: Expiry | None
     keep_ttl: bool
-    if_missing: bool  # FNX: only if there is none of the fields
-    if_exist: bool  # FXX: only if all are there
+    if_missing: bool  # FNX: only if none of the fields exists
+    if_exist: bool  # FXX: only if all of the fields exist
 
 
 def parse_hsetex(argv: Argv) -> SetFieldsOptions:
-    """Raises BadRequestError."""
+    """Parse the arguments of HSETEX. Raises BadRequestError."""
     options, flat = _split_fields(argv[2:], 2)
     conditions = frozenset((b"FNX", b"FXX"))
     flags, expiry = _parse_field_options(options, b"HSETEX", conditions, b"KEEPTTL")

@@ -1,17 +1,17 @@
 """HyperLogLog: estimates the number of distinct elements, in at most 12 KB.
 
-An element's hash says which of 16,384 registers it belongs to, and how long a run of zeros it has.
-A register keeps the longest run. The value is a string in Redis' own format:
+An element's hash selects one of 16,384 registers. The rest of the hash ends in a run of zeros, and
+the register keeps the longest run that it has seen. The value is a string in Redis' own format:
 
     HYLL  encoding  3 unused bytes  the last count (8 bytes, little-endian)  registers
 
     dense   6 bits for each register, the lowest bits first
     sparse  00nnnnnn           n+1 registers are 0
-            01nnnnnn nnnnnnnn  the same for more of them
+            01nnnnnn nnnnnnnn  n+1 registers are 0, with a 14-bit n (XZERO)
             1vvvvvnn           n+1 registers are v+1
 
-The same registers have several sparse encodings. Changes are made as Redis makes them, so that the
-bytes are the same, except in rare cases when many registers change at once.
+The same registers can have several sparse encodings. This module edits them as Redis does, so that
+both produce the same bytes, except in rare cases when many registers change at once.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 
 commands: Final = CommandGroup("hyperloglog", level=6)
 
-# Its hash is computed in Python, on each node, under the store lock.
+# Elements are limited in size, because every node hashes them in Python, under the store lock.
 ELEMENT_BYTES_MAX: Final = 64 * 1024
 
 _INDEX_BITS: Final = 14
 _REGISTERS: Final = 1 << _INDEX_BITS
-_HASH_BITS: Final = 64 - _INDEX_BITS  # that make a run of zeros
+_HASH_BITS: Final = 64 - _INDEX_BITS  # the bits of a hash in which the run of zeros is counted
 _HEADER_BYTES: Final = 16
 _ENCODING_OFFSET: Final = 4
 _DENSE: Final = 0
@@ -51,11 +51,11 @@ _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
 _SPARSE_BYTES_MAX: Final = 3000  # Redis' hll-sparse-max-bytes
 _SPARSE_VALUE_MAX: Final = 32
 _SPARSE_VALUES: Final = bytes(range(_SPARSE_VALUE_MAX + 1))
-# With more elements than this, the sparse encoding is rebuilt rather than edited.
+# To add more elements than this, the sparse encoding is rebuilt rather than edited in place.
 _SPARSE_EDITS_MAX: Final = 100
-_MERGE_COST: Final = 500  # elements of a collection that are read in the time of one merge
+_MERGE_COST: Final = 500  # one merge takes as long as reading this many elements of a collection
 _EMPTY: Final = b"HYLL\x01" + bytes(11) + b"\x7f\xff"
-# In the last byte of the cached count: registers have changed since.
+# This bit in the last byte of the cached count means that the count is out of date.
 _CACHE_STALE: Final = 0x80
 
 
@@ -83,14 +83,15 @@ _MASK: Final = 2**64 - 1
 _FACTOR: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
 _LANE_BYTES: Final = 16
-_LANES_MIN: Final = 8  # fewer elements are hashed faster one by one
+_LANES_MIN: Final = 8  # fewer elements than this are faster to hash one by one
 _ONE_IN_A_LANE: Final = (1).to_bytes(_LANE_BYTES, "little")
 
 
 def _murmur_hash(size: int, words: Iterable[int], ones: int = 1) -> int:
-    """MurmurHash64A of ``size`` bytes, which come as words of 64 bits.
+    """Return the MurmurHash64A of ``size`` bytes, which are given as 64-bit words.
 
-    The numbers may have several *lanes* of 128 bits, one for each element. ``ones`` has a 1 in each.
+    It can hash many elements of equal size at once. Each word is then a big integer with a 128-bit
+    *lane* for each element, and ``ones`` has the value 1 in each lane.
     """
     mask, number = ones * _MASK, ones * (_SEED ^ size * _FACTOR & _MASK)
     for word in words:
@@ -108,7 +109,7 @@ def _hash_element(element: bytes) -> int:
 
 
 def _hash_in_lanes(elements: Sequence[bytes]) -> Sequence[int]:
-    """``_hash_element`` for many of the same length, at once."""
+    """Hash many elements of the same length at once, by packing them into big integers."""
     size, count = len(elements[0]), len(elements)
     gaps = ((at, bytes(_LANE_BYTES - min(size - at, 8))) for at in range(0, size, 8))
     columns = (gap.join([each[at : at + 8] for each in elements]) for at, gap in gaps)
@@ -132,18 +133,20 @@ def _hash_elements(elements: Sequence[bytes]) -> Iterable[int]:
 
 
 def _register_and_rank(number: int) -> tuple[int, int]:
-    """The register index for an element's hash, and its rank: the register's minimum value."""
+    """Return the register that a hash selects, and the value to which it raises that register."""
     rest = number >> _INDEX_BITS | 1 << _HASH_BITS
     return number % _REGISTERS, (rest & -rest).bit_length()
 
 
 # ---- All registers at once -----------------------------------------------------------------------
-# One byte for each, and no loop over them: a translation or a sum of large numbers is done in C.
+# These functions use one byte per register. They never loop over the registers in Python, but use
+# ``translate`` and big-integer arithmetic, which run in C.
 
 _LOW, _HIGH = 0x3F, 0xC0
 _TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
 
-# Base64 also has six bits for each digit. It begins with the highest bits, so all is reversed.
+# The dense encoding is converted with the base64 codec, which also packs 6-bit values. Base64 puts
+# the highest bits first and Redis the lowest, so the data is reversed before and after.
 _DIGITS: Final = (ascii_uppercase + ascii_lowercase + digits + "+/").encode()
 _TO_DIGITS: Final = bytes.maketrans(bytes(range(64)), _DIGITS)
 _FROM_DIGITS: Final = bytes.maketrans(_DIGITS, bytes(range(64)))
@@ -158,7 +161,10 @@ def _to_dense(registers: bytes) -> bytes:
 
 
 def _sum_bytes(data: bytes) -> int:
-    """The sum of the bytes, which must be below 65,521: it is the low half of their Adler-32."""
+    """Return the sum of the bytes, which must be below 65,521.
+
+    This is fast because the low half of an Adler-32 checksum is that sum.
+    """
     return adler32(data, 0) & 0xFFFF
 
 
@@ -167,7 +173,8 @@ def _merge_registers_by_max(arrays: Iterable[bytes]) -> bytes:
     numbers = map(int.from_bytes, arrays)
     highest = next(numbers, 0)
     for number in numbers:
-        # The top bit of a byte stays if nothing has to be borrowed from it.
+        # Compare all bytes at once. Set the top bit of each byte, and subtract. The top bit
+        # survives exactly in the bytes where ``number`` is at least ``highest``.
         is_higher = ((number | _TOP_BITS) - highest) & _TOP_BITS
         highest ^= (number ^ highest) & is_higher - (is_higher >> 7)
     return highest.to_bytes(_REGISTERS)
@@ -176,13 +183,14 @@ def _merge_registers_by_max(arrays: Iterable[bytes]) -> bytes:
 # ---- The sparse encoding -------------------------------------------------------------------------
 
 _IS_VALUE: Final = 0x80
-_ZEROS_MAX: Final = 64  # registers that one byte stands for
+_ZEROS_MAX: Final = 64  # the longest run of zeros that a one-byte opcode can encode
 _VALUES_MAX: Final = 4
-# A two-byte run of zeros (XZERO), or several one-byte opcodes.
+# Matches a two-byte run of zeros (XZERO), or a sequence of one-byte opcodes.
 _OPCODES: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
-# The same in half as many steps: one-byte opcodes, and the XZERO that follows them.
+# Matches a sequence of one-byte opcodes together with the XZERO after it. That takes half as many
+# matches as ``_OPCODES``.
 _OPCODE_GROUPS: Final = re.compile(rb"([^\x40-\x7f]{0,128})([\x40-\x7f][\x00-\xff])?")
-# By one-byte opcode: how many registers it covers, and their values.
+# For each one-byte opcode: how many registers it covers, and the values of those registers.
 _SPANS: Final = bytes((byte & 3 if byte & _IS_VALUE else byte & _LOW) + 1 for byte in range(256))
 _VALUES: Final = [
     bytes([(byte >> 2 & 31) + 1 if byte & _IS_VALUE else 0]) * _SPANS[byte] for byte in range(256)
@@ -279,11 +287,11 @@ class HyperLogLog:
     """A mutable HyperLogLog in Redis' string format."""
 
     def __init__(self, data: bytes | None) -> None:
-        """None: there is none yet."""
+        """``data`` is the stored string, or None to create an empty HyperLogLog."""
         self._data = bytearray(data or _EMPTY)
 
     def to_bytes(self) -> bytes:
-        """What the key has to hold after a change."""
+        """Return the string to store after a change. Its cached count is marked as stale."""
         self._data[_HEADER_BYTES - 1] |= _CACHE_STALE
         return bytes(self._data)
 
@@ -338,7 +346,7 @@ class HyperLogLog:
         return self.merge(bytes(registers))
 
     def merge(self, registers: bytes) -> bool:
-        """Merge other registers into this one; returns whether any changed."""
+        """Raise each register to its value in ``registers``. Return whether any changed."""
         own = self.registers()
         highest = _merge_registers_by_max((own, registers))
         if self._data[_ENCODING_OFFSET] == _SPARSE and not highest.translate(None, _SPARSE_VALUES):
@@ -362,7 +370,7 @@ class HyperLogLog:
 
 
 def _decode_registers(data: bytes) -> bytes:
-    """All registers of a value, a byte for each. Raises CorruptHyperLogLogError."""
+    """Decode a stored HyperLogLog into one byte per register. Raises CorruptHyperLogLogError."""
     opcodes = data[_HEADER_BYTES:]
     return _from_sparse(opcodes) if data[_ENCODING_OFFSET] == _SPARSE else _from_dense(opcodes)
 
@@ -376,7 +384,8 @@ def _union_registers(values: Iterable[bytes]) -> bytes:
 # Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", arXiv:1702.01284.
 
 
-_ERTL_FACTOR: Final = 0.7213475204444817  # 1 / (2 ln 2): not every machine has the same logarithms
+# 1 / (2 ln 2). It is a literal because ``math.log`` may differ between machines.
+_ERTL_FACTOR: Final = 0.7213475204444817
 
 
 def _count_registers(registers: bytes, value: int) -> int:
@@ -394,7 +403,7 @@ def _estimate(registers: bytes) -> int:
     for value in range(_HASH_BITS, 0, -1):
         total = (total + counts[value]) / 2
     total += _REGISTERS * _sigma(counts[0] / _REGISTERS)
-    if not total:  # registers that no element can make
+    if not total:  # no real elements can produce such registers
         raise CorruptHyperLogLogError
     return int(_ERTL_FACTOR * _REGISTERS**2 / total + 0.5)
 
@@ -425,7 +434,11 @@ def _tau(x: float) -> float:
 
 @lru_cache(maxsize=256)
 def _count(data: bytes) -> int:
-    """The cardinality of a value. Redis caches it in the value; here a read changes nothing."""
+    """Return the cardinality of a stored HyperLogLog.
+
+    Redis writes the result back into the value. Here a read must not change the state, so the
+    result is cached by ``lru_cache`` instead.
+    """
     if not data[_HEADER_BYTES - 1] & _CACHE_STALE:
         return int.from_bytes(data[_HEADER_BYTES - 8 : _HEADER_BYTES], "little")
     return _estimate(_decode_registers(data))
@@ -456,7 +469,7 @@ def _get_hlls(keys: Keyspace, names: Sequence[bytes]) -> list[bytes]:
 
 
 def check_pfadd(argv: Argv) -> None:
-    """Raises TooLargeError for a long element."""
+    """Raise TooLargeError if an element of PFADD is too long."""
     if max(map(len, argv[2:]), default=0) > ELEMENT_BYTES_MAX:
         raise TooLargeError(f"an element may have {ELEMENT_BYTES_MAX} bytes at most")
 
@@ -505,7 +518,7 @@ def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
 def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
     """Shows the inside of a HyperLogLog.
 
-    As in Redis, to read the registers makes it dense.
+    As in Redis, GETREG also converts the value to the dense encoding.
     """
     _, subcommand, key = argv
     value = _get_hll(keys, key)
@@ -541,12 +554,15 @@ def _format_opcodes(data: bytes) -> bytes:
     return " ".join(shown).encode()
 
 
-_TESTED: Final = (1, 100, 1000)  # elements
-_ERROR_MAX: Final = 0.05  # of an estimate; the standard error is 0.008
+_TESTED: Final = (1, 100, 1000)  # the cardinalities that PFSELFTEST tries
+_ERROR_MAX: Final = 0.05  # the tolerated relative error; the standard error is 0.008
 
 
 def self_test() -> Reply:
-    """Whether all registers can be packed, and estimates are near. Raises BadRequestError."""
+    """Run PFSELFTEST: check the dense encoding, and that estimates are close to the truth.
+
+    Return OK, or raise BadRequestError.
+    """
     registers = bytes(index * index % (_LOW + 1) for index in range(_REGISTERS))
     if _from_dense(_to_dense(registers)) != registers:
         raise BadRequestError("TESTFAILED registers do not come back as they were")

@@ -29,7 +29,7 @@ _FLAGS: Final = frozenset((b"SATURATE", b"PERSIST", b"ENX"))
 _OPTIONS_WITH_VALUE: Final = frozenset(
     (b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND", *EXPIRY_OPTIONS)
 )
-_FLOAT_MAX: Final = Decimal("1.18973149535723176502e4932")  # of C's long double
+_FLOAT_MAX: Final = Decimal("1.18973149535723176502e4932")  # the maximum of C's long double
 
 
 class IncrexOptions(NamedTuple):
@@ -39,14 +39,14 @@ class IncrexOptions(NamedTuple):
     amount: Decimal
     lower: Decimal
     upper: Decimal
-    saturates: bool  # clamp to the bound, rather than do nothing
+    saturates: bool  # SATURATE: clamp to the bound, rather than leave the key unchanged
     expiry: Expiry | None
-    if_none: bool  # ENX: only a key without an expiry gets one
+    if_none: bool  # ENX: set the expiry only if the key has none
     persists: bool
 
 
 def parse_increx(argv: Argv) -> IncrexOptions:
-    """Raises BadRequestError."""
+    """Parse the options of INCREX. Raises BadRequestError."""
     flags, values = split_options(argv[2:], _FLAGS, _OPTIONS_WITH_VALUE)
     units = EXPIRY_OPTIONS & values.keys()
     persists, if_none, by_float = b"PERSIST" in flags, b"ENX" in flags, b"BYFLOAT" in values
@@ -114,7 +114,7 @@ def increx(keys: Keyspace, key: bytes, options: IncrexOptions) -> Reply:
 
 
 class _ExactDouble(Double):
-    """A Double that keeps its exact decimal digits, of which a float may have fewer."""
+    """A Double reply that keeps its exact decimal digits, which a float might round."""
 
     text = b""
 

@@ -1,7 +1,7 @@
 """LCS: the longest common subsequence of two values.
 
-Source: H. Hyyrö, "Bit-parallel LCS-length computation revisited", 2004. Python's integers hold any
-number of bits, so one row of the usual table costs a few additions.
+Source: H. Hyyrö, "Bit-parallel LCS-length computation revisited", 2004. Each row of the usual
+dynamic programming table is one Python integer, so computing a row takes only a few additions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.protocol.replies import Argv, Reply
 
 commands: Final = CommandGroup("string")
 
-# The product of both lengths, as in Redis. The rows briefly take up to 16 MiB.
+# The limit on the product of both lengths, as in Redis. At this limit the table takes 16 MiB.
 CELLS_MAX: Final = 2**27
 
 
@@ -30,7 +30,7 @@ class LcsOptions(NamedTuple):
     only_length: bool = False
     wants_indexes: bool = False  # IDX: the positions of the matches, instead of their text
     with_lengths: bool = False
-    length_min: int = 0  # of the matches that are reported
+    length_min: int = 0  # MINMATCHLEN: shorter matches are not reported
 
 
 def parse_lcs(argv: Argv) -> LcsOptions:
@@ -67,7 +67,8 @@ def lcs(keys: Keyspace, names: Argv, options: LcsOptions) -> Reply:
         one = another = b""
     keys.blocks.charge_read(len(one) + len(another))
     one, another = one[:], another[:]
-    if options.only_length and len(one) > len(another):  # each byte of the first one makes a row
+    # The table has a row for each byte of ``one``, so it is faster if that is the shorter string.
+    if options.only_length and len(one) > len(another):
         one, another = another, one
     rows = lcs_rows(one, another)
     length = rows[-1].bit_count()
@@ -108,9 +109,9 @@ def _match_mask(text: bytes, byte: int) -> int:
 
 
 def backtrack_matches(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """The positions of each common byte in both strings, from the last to the first.
+    """Yield (i, j) for each byte of the LCS: its positions in both strings, last byte first.
 
-    There may be several longest common texts. This finds the one that Redis finds.
+    There may be several longest common subsequences. This finds the same one as Redis.
     """
     i, j = len(one), len(another)
     while i and j:
@@ -119,13 +120,14 @@ def backtrack_matches(one: bytes, another: bytes, rows: Sequence[int]) -> Iterat
             yield i, j
         elif rows[i] >> (j - 1) & 1:
             i -= 1
-        else:  # to the next byte that is common, or at which the row grows
+        else:
+            # Jump left to the nearest column where the bytes match or the LCS gets longer.
             grows_at = (rows[i] & (1 << j) - 1).bit_length()
             j = max(grows_at, another.rfind(one[i - 1], grows_at, j) + 1)
 
 
 def _contiguous_matches(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int, int]]:
-    """Each contiguous match: its start in both strings, and its length."""
+    """Group matching positions into runs. Yield each run's start in both strings, and its length."""
     count = 1
     for (i, j), (next_i, next_j) in pairwise([*pairs, (-2, -2)]):
         if (next_i, next_j) == (i - 1, j - 1):

@@ -1,6 +1,7 @@
 """List commands.
 
-The blocking commands answer as in Redis' transactions: at once, and with null if there is nothing.
+The functions of the blocking commands never wait. As within MULTI in Redis, they return null if
+there is no element. The waiting is done by ``kvstore/feeds/blocking/blocked_clients.py``.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _ENDS: Final = frozenset((b"LEFT", b"RIGHT"))
 
 
 def _open_list(keys: Keyspace, key: bytes) -> BlockList:
-    """The elements that a key holds; none if there is no such key. Raises WrongTypeError."""
+    """Return the list at a key, or an empty one if the key is missing. Raises WrongTypeError."""
     return keys.open(key, LIST, _from_parts)
 
 
@@ -89,9 +90,12 @@ def lindex(keys: Keyspace, key: bytes, index: bytes) -> Reply:
 class LposOptions(NamedTuple):
     """The options of LPOS."""
 
-    rank: int = 1  # of the first match to report; less than 0: from the tail
-    limit: int | None = None  # of matches; 0: all; None: one, by itself
-    length: int = 0  # how many elements to compare; 0: all
+    # RANK: which match to report first. A negative rank searches from the tail.
+    rank: int = 1
+    # COUNT: the most positions to return; 0 means all. Without COUNT, the reply is one integer.
+    limit: int | None = None
+    # MAXLEN: how many elements to compare; 0 means all.
+    length: int = 0
 
 
 def parse_lpos(argv: Argv) -> LposOptions:
@@ -133,7 +137,7 @@ def lpos(keys: Keyspace, key: bytes, element: bytes, options: LposOptions) -> Re
 
 
 def _is_left(name: bytes) -> bool:
-    """Whether a command such as LPUSH is about the head."""
+    """Return whether a command name such as LPUSH or RPOP refers to the head of the list."""
     return name[0] in b"lL"
 
 
@@ -162,7 +166,7 @@ def push(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def parse_linsert(argv: Argv) -> int:
-    """The new element's offset from the pivot, 0 or 1; raises BadRequestError."""
+    """Return 0 for LINSERT BEFORE and 1 for AFTER. Raises BadRequestError."""
     try:
         return (b"BEFORE", b"AFTER").index(argv[2].upper())
     except ValueError:
@@ -201,7 +205,10 @@ def lset(keys: Keyspace, key: bytes, index: bytes, element: bytes) -> Reply:
 
 
 def parse_lrem(argv: Argv) -> int:
-    """How many elements LREM removes; less than 0: from the tail; 0: all. Raises BadRequestError."""
+    """Return LREM's count. A negative count removes from the tail, and 0 removes all matches.
+
+    Raises BadRequestError.
+    """
     return parse_int(argv[2])
 
 
@@ -226,7 +233,7 @@ def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     if len(elements) < length:
         keys.update(key, LIST, (elements.part,), "ltrim")
     elif length:
-        keys.notify("ltrim", key)  # as Redis does
+        keys.notify("ltrim", key)  # Redis emits the event even if nothing was trimmed
     return OK
 
 
@@ -248,7 +255,7 @@ def _pop(
 
 
 def parse_pop(argv: Argv) -> int | None:
-    """Like ``parse_pop_count``, with another error for too many arguments."""
+    """Return the count of LPOP or RPOP, or None. As in Redis, extra arguments are an arity error."""
     if len(argv) > 3:
         raise wrong_arity(argv[0].decode())
     return parse_pop_count(argv)
@@ -329,7 +336,7 @@ def lmpop(keys: Keyspace, options: MultiPop) -> Reply:
 
 
 def parse_lmove(argv: Argv) -> tuple[bytes, bytes]:
-    """The ends of LMOVE, those of the source and of the destination; raises BadRequestError."""
+    """Return LMOVE's source and destination ends, each LEFT or RIGHT. Raises BadRequestError."""
     ends = argv[3].upper(), argv[4].upper()
     if not _ENDS.issuperset(ends):
         raise syntax_error()
@@ -380,7 +387,10 @@ def rpoplpush(keys: Keyspace, source: bytes, destination: bytes) -> Reply:
 def _move(
     keys: Keyspace, source: bytes, destination: bytes, from_left: bool, to_left: bool
 ) -> Reply:
-    """Take an element from an end of a list to an end of another one, or of the same."""
+    """Pop an element from ``source``, push it to ``destination``, and return it.
+
+    Both may be the same list. Return None if the source is empty.
+    """
     elements = _open_list(keys, source)
     if not elements.part:
         return None

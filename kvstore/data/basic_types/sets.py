@@ -30,14 +30,15 @@ from kvstore.protocol.replies import Argv, Reply, SetReply
 
 commands: Final = CommandGroup("set", level=6)
 
-# Up to this size Redis keeps integers in their order, and answers them so.
+# Redis stores a set of up to this many integers as a sorted intset, and replies in that order.
 _INTSET_ENTRIES_MAX: Final = 512
-_SHORT_INTEGER_BYTES_MAX: Final = 18  # any such number fits into 64 bits
+# an integer with this many characters always fits into 64 bits
+_SHORT_INTEGER_BYTES_MAX: Final = 18
 _INTEGERS: Final = re.compile(rb"(?:(?:-?[1-9][0-9]*|0),)*")
 
 
 def _open_set(keys: Keyspace, key: bytes) -> BlockMap:
-    """The members that a key holds; none if there is no such key. Raises WrongTypeError."""
+    """Return the set at a key, or an empty one if the key is missing. Raises WrongTypeError."""
     return keys.open(key, SET, _from_parts)
 
 
@@ -103,7 +104,7 @@ def sscan(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def parse_srandmember(argv: Argv) -> int | None:
-    """How many members to draw; None: one, and no list. Raises BadRequestError."""
+    """Return SRANDMEMBER's count, or None if it has none. Raises BadRequestError."""
     if len(argv) > 3:
         raise syntax_error()
     return parse_sample_count(argv, b"")[0]
@@ -122,7 +123,7 @@ def srandmember(keys: Keyspace, key: bytes, count: int | None) -> Reply:
 def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Adds members to a set. Returns how many are new."""
     members = _open_set(keys, key)
-    if len(names) == 1:  # as most often: one member
+    if len(names) == 1:  # the common case
         count = 1 if members.put(names[0]) else 0
     else:
         count = members.put_all(dict.fromkeys(names, b"").items())
@@ -175,7 +176,10 @@ def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
 
 
 def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
-    """The members of each key. Those after the first come once: SDIFF needs no more."""
+    """Open the set at each key, and skip duplicate keys.
+
+    The first key may appear a second time, because ``SDIFF a a`` must subtract the set from itself.
+    """
     keys.report_expired(names)
     sets = [_open_set(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
     charge_inline_sets(keys, sets)
@@ -183,7 +187,7 @@ def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
 
 
 def charge_inline_sets(keys: Keyspace, sets: Iterable[BlockMap]) -> None:
-    """Charge the sets without blocks to the read budget: many of them make a long read too."""
+    """Charge the read budget for the small (inline) sets, since many of them add up to a long read."""
     keys.blocks.charge_read(sum([len(members) for members in sets if members.is_inline]))
 
 
@@ -205,7 +209,7 @@ def _intersect(sets: Sequence[BlockMap]) -> list[bytes]:
 
 
 def intersection_size(sets: Sequence[BlockMap], limit: int | None) -> int:
-    """The size of the intersection, or ``limit`` if that is less: then the work ends there."""
+    """Return the size of the intersection, but stop counting at ``limit``."""
     if limit is None:
         return len(_intersect(sets))
     smallest, *others = sorted(sets, key=len)
@@ -232,12 +236,15 @@ def _diff(sets: Sequence[BlockMap]) -> list[bytes]:
 
 
 def require_memory_to_read(keys: Keyspace, members: BlockMap, copies: int = 2) -> None:
-    """Raises OutOfMemoryError unless a write has room to hold all of these members so many times."""
+    """Raise OutOfMemoryError unless there is room to hold ``copies`` decoded copies of a set."""
     keys.require_memory(0, copies * read_bytes(len(members), members.size_bytes))
 
 
 def each_that_fits(keys: Keyspace, sets: Iterable[BlockMap], union: Sized) -> Iterator[BlockMap]:
-    """Yield sets for the caller to add to ``union``. Raises OutOfMemoryError before one too many."""
+    """Yield each set, after checking that there is memory to add it to ``union``.
+
+    The caller adds each set to ``union`` before it takes the next. Raises OutOfMemoryError.
+    """
     union_bytes = 0
     for members in sets:
         count, size_bytes = len(union), members.size_bytes
@@ -247,7 +254,10 @@ def each_that_fits(keys: Keyspace, sets: Iterable[BlockMap], union: Sized) -> It
 
 
 def _store(keys: Keyspace, key: bytes, event: str, parts: Iterable[Iterable[bytes]]) -> Reply:
-    """Set a key to the members of these parts, of which no two have one in common."""
+    """Replace a key with the set of all members in ``parts``, and return its size.
+
+    No member may occur twice.
+    """
     members = BlockMap(keys.blocks)
     found = split_if_large(keys, chain.from_iterable(parts), len)
     if isinstance(found, list):
@@ -321,7 +331,7 @@ def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
 
 
 def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
-    """The keys of SINTERCARD, and up to where it counts; None: to the end. Raises BadRequestError."""
+    """Return the keys of SINTERCARD, and its LIMIT or None. Raises BadRequestError."""
     count = parse_numkeys(argv[1])
     names, options = argv[2 : 2 + count], argv[2 + count :]
     if len(names) < count:

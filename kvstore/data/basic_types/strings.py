@@ -56,7 +56,7 @@ _DIGEST_CHARACTERS: Final = 16
 
 
 class Condition(NamedTuple):
-    """One of CONDITIONS, with the value or digest to compare."""
+    """A condition such as IFEQ or IFDNE, with the value or digest that it compares against."""
 
     name: bytes
     operand: bytes
@@ -101,14 +101,15 @@ def get(keys: Keyspace, key: bytes) -> Reply:
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
-    # In a logged transaction a look-up deletes an expired key, so every version must make all of them.
+    # Look up all keys before the size check can fail. In a logged transaction a lookup deletes an
+    # expired key, so nodes of all versions must do the same lookups.
     values = keys.get_all(names)
     replies: list[Reply] = [*values]
-    size_bytes = 0  # the reply has a copy for each time that a key is named
+    size_bytes = 0  # a key that is named twice counts twice
     for at, value in enumerate(values):
         if type(value) is bytes:
             size_bytes += len(value)
-        elif isinstance(value, str):  # one key of another type fails no MGET
+        elif isinstance(value, str):  # a key of another type gives null, not an error
             replies[at] = string_reply(keys, value) if type_of(value) is LONG_STRING else None
             size_bytes += reply_size_bytes(replies[at])
         if size_bytes > VALUE_BYTES_MAX:
@@ -125,12 +126,13 @@ def strlen(keys: Keyspace, key: bytes) -> Reply:
     return len(find_string(keys, key) or b"")
 
 
-# So many bytes take as long to hash, or to copy, as one element of a collection takes to read.
+# Hashing or copying this many bytes takes as long as reading one element of a collection.
 _DIGESTED_BYTES: Final = 16
 _COPIED_BYTES: Final = 512
 
 
-# Unlike other reads it has a level: transactions put their reads into the log.
+# This read needs a cluster level because a transaction puts its reads into the log too, where older
+# members would not know the command.
 @commands.read("DIGEST key", "8.4.0 fast: RO access", level=CONDITIONS_LEVEL)
 def digest(keys: Keyspace, key: bytes) -> Reply:
     """Returns a hash of a value, for the conditions IFDEQ and IFDNE; or null."""
@@ -181,9 +183,9 @@ def parse_set(argv: Argv) -> SetOptions:
     """The options of SET. Raises BadRequestError."""
     if len(argv) == 3:
         return _NO_SET_OPTIONS
-    if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
+    if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # the common case: only an expiry
         return _expiry_only_options(argv[3], argv[4])
-    if len(argv) == 6 and argv[3] == b"NX" and argv[4] in EXPIRY_OPTIONS:  # a lock
+    if len(argv) == 6 and argv[3] == b"NX" and argv[4] in EXPIRY_OPTIONS:  # a typical lock
         return _lock_options(argv[4], argv[5])
     if len(argv) == 6 and argv[5] == b"NX" and argv[3] in EXPIRY_OPTIONS:
         return _lock_options(argv[3], argv[4])
@@ -196,7 +198,7 @@ def parse_set(argv: Argv) -> SetOptions:
     return _build_set_options(flags, values, b"SET")
 
 
-@lru_cache(maxsize=64)  # an application has few TTLs
+@lru_cache(maxsize=64)  # applications use few distinct TTLs
 def _expiry_only_options(unit: bytes, amount: bytes) -> SetOptions:
     return SetOptions(expiry=parse_positive_expiry(amount, unit, b"SET"))
 
@@ -217,7 +219,10 @@ def _set_always_replies_ok(argv: Argv) -> bool:
 
 
 def set_needs_read_permission(argv: Argv) -> bool:
-    """Whether a SET needs read permission. As in Redis and Valkey, a condition does not."""
+    """Return whether a SET needs ACL read permission, which only its option GET requires.
+
+    As in Redis and Valkey, a condition such as IFEQ does not require it.
+    """
     return b"GET" in _option_names(argv)
 
 
@@ -255,7 +260,7 @@ def split_options(
 
 def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
     comparisons = [Condition(name, values.pop(name)) for name in values.keys() & CONDITIONS]
-    # The rest of ``values`` says when the key expires.
+    # With the comparisons removed, only expiry options are left in ``values``.
     if flags >= _EXISTENCE_FLAGS or len(comparisons) > 1 or len(values) + (b"KEEPTTL" in flags) > 1:
         raise syntax_error()
     expiry = None
@@ -284,7 +289,8 @@ def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: b
 def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply:
     """Sets a key if the condition holds. Removes the key's expiry unless KEEPTTL is given."""
     if options is _NO_SET_OPTIONS:
-        keys.put(key, value)  # an old value does not matter, expired or not
+        # No lookup is needed, because the old value is overwritten whether or not it has expired.
+        keys.put(key, value)
         return OK
     old_value = keys.get(key)
     if options.get:
@@ -371,7 +377,7 @@ def cas(keys: Keyspace, key: bytes, value: bytes, expected: int) -> Reply:
 
 
 def parse_key_values(argv: Argv) -> Argv:
-    """Alternating keys and values. Raises BadRequestError for a key without a value."""
+    """Return the alternating keys and values. Raises BadRequestError if a value is missing."""
     if len(argv) % 2 == 0:
         raise wrong_arity(argv[0].decode())
     return argv[1:]
@@ -399,7 +405,7 @@ def msetnx(keys: Keyspace, args: Argv) -> Reply:
 class MsetexOptions(NamedTuple):
     """The arguments of MSETEX."""
 
-    key_values: Argv  # alternating
+    key_values: Argv  # key, value, key, value, ...
     options: SetOptions
 
     @property
@@ -408,7 +414,7 @@ class MsetexOptions(NamedTuple):
 
 
 def parse_msetex(argv: Argv) -> MsetexOptions:
-    """Raises BadRequestError."""
+    """Parse the arguments of MSETEX. Raises BadRequestError."""
     count = parse_canonical_int(argv[1])
     if count is None or count < 1:
         raise BadRequestError("invalid numkeys value")
@@ -483,7 +489,8 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     if value is None:
         return 0
     is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
-    # Older members answer IFEQ with WRONGTYPE, and a session keeps that reply in the state.
+    # Older members answer IFEQ on a collection with WRONGTYPE. A session stores its replies in the
+    # replicated state, so Redis' error may be used only once all members know it.
     is_like_redis = keys.context.level >= REDIS_8_8_LEVEL
     if condition and not is_string and (is_like_redis or condition.name in NEW_CONDITIONS):
         raise BadRequestError("Key should be of string type if conditions are specified")
@@ -504,9 +511,9 @@ def delifeq(keys: Keyspace, key: bytes, value: bytes) -> Reply:
 
 
 def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
-    """The option of GETEX and its time, if it has one; raises BadRequestError.
+    """Return GETEX's option and its unparsed time, or None. Raises BadRequestError.
 
-    The time is read only if the key exists, as in Redis.
+    As in Redis, the time is validated only if the key exists.
     """
     options = [arg.upper() for arg in argv[2:]]
     if not options:
@@ -598,7 +605,8 @@ def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
     """
     old_value = find_string(keys, key)
     number = amount
-    if old_value is not None:  # a string in blocks is too long for a number
+    # A string in blocks is too long to be a number, so it is parsed as b"", which fails.
+    if old_value is not None:
         number += parse_int(old_value if type(old_value) is bytes else b"")
     if not INT64_MIN <= number <= INT64_MAX:
         raise BadRequestError("increment or decrement would overflow")
@@ -606,14 +614,17 @@ def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
     return number
 
 
-# Enough for the longest sum. Python's ``decimal`` gives the same digits on every machine, which no
-# float does; and 0.1 + 0.2 is 0.3.
+# The precision is enough to add any two accepted numbers exactly. ``decimal`` is used instead of
+# floats because it gives the same digits on every machine, and 0.1 + 0.2 is 0.3.
 EXACT_CONTEXT: Final = decimal.Context(prec=2 * DECIMAL_DIGITS_MAX)
-_LAST_DIGIT: Final = decimal.Decimal("1e-17")  # that is kept, as in Redis
+_LAST_DIGIT: Final = decimal.Decimal("1e-17")  # results are rounded to 17 places, as in Redis
 
 
 def add_decimals(number: decimal.Decimal, amount: decimal.Decimal) -> bytes:
-    """The sum as Redis writes a long double. Raises BadRequestError if it is too large."""
+    """Return the sum, formatted as Redis formats a long double.
+
+    Raises BadRequestError if the sum is too large.
+    """
     total = EXACT_CONTEXT.add(number, amount)
     if total.is_infinite() or total.adjusted() >= DECIMAL_DIGITS_MAX:
         raise decimal_overflow_error()

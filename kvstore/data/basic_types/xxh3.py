@@ -38,7 +38,7 @@ _SCRAMBLE_SECRET: Final = unpack("<8Q", _SECRET[128:])
 def xxh3_64(string: bytes | LongString) -> int:
     """The hash of ``string``. A MiB takes about 25 ms."""
     length = len(string)
-    data = string[:240]  # all that the cases for short strings read
+    data = string[:240]  # the branches for short inputs need no more than this
     if length <= 16:
         return _hash_short(data)
     total = length * _PRIMES_64[0]
@@ -80,7 +80,7 @@ def _hash_short(data: bytes) -> int:
 
 
 def _accumulators(data: bytes | LongString) -> list[int]:
-    """The eight accumulators after all stripes of more than 240 bytes."""
+    """Return the eight accumulators after processing all of an input longer than 240 bytes."""
     first, second, third = _PRIMES_32
     lanes = [third, *_PRIMES_64[:4], second, _PRIMES_64[4], first]
     last_block = (len(data) - 1) // _BLOCK_BYTES * _BLOCK_BYTES
@@ -94,7 +94,10 @@ def _accumulators(data: bytes | LongString) -> list[int]:
 
 
 def _accumulate(lanes: list[int], stripes: bytes, secret: bytes) -> list[int]:
-    """The accumulators after these stripes. Sums of whole lanes keep the inner loop in C."""
+    """Return the accumulators after adding these stripes.
+
+    Each lane is summed over all stripes at once, so that the inner loop runs in C.
+    """
     count = len(stripes) // 8
     values = unpack(f"<{count}Q", stripes)
     keyed = (_int(stripes) ^ _int(secret)).to_bytes(len(stripes), "little")
