@@ -7,8 +7,8 @@
 | zipmap | hashes | Redis before 2.6 |
 | intset | sets of integers | all |
 
-All functions that read raise IndexError, ValueError or struct.error if the data is wrong. They take
-time and memory for the bytes that are there, whatever those claim.
+The decoders raise IndexError, ValueError or struct.error for malformed data. Their time and memory
+depend on the bytes that are really there, never on a length that the data claims.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from collections.abc import Iterable
 from typing import Final
 
 _END: Final = 0xFF
-_HEADER: Final = struct.Struct("<IH")  # of a listpack: its size in bytes, and its elements
+_HEADER: Final = struct.Struct("<IH")  # a listpack's size in bytes, and its element count
 _SIZE: Final = struct.Struct("<I")
-_UNCOUNTED: Final = 0xFFFF  # so many elements, or more
+_UNCOUNTED: Final = 0xFFFF  # in the header: the listpack has this many elements or more
 
 
 def _signed_bytes_to_decimal(data: bytes) -> bytes:
@@ -75,8 +75,8 @@ def read_listpack(data: bytes) -> list[bytes]:
     return found
 
 
-# From these sizes on, the length of an element takes a byte more. Redis begins with most of them one
-# earlier than it has to.
+# The element sizes at which the backlen needs one more byte. Redis switches one earlier than
+# necessary at all but the first, and these numbers must match it.
 _LENGTH_STEPS: Final = (1 << 7, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 
 
@@ -86,7 +86,7 @@ def _backlen_bytes(size_bytes: int) -> int:
 
 
 def write_listpack(elements: Iterable[bytes | int]) -> bytes:
-    """Encode a listpack. Digits in ``bytes`` stay strings, which Redis reads as well."""
+    """Encode a listpack. Numbers given as ``bytes`` are stored as strings, which Redis accepts."""
     parts = []
     for element in elements:
         if isinstance(element, bytes):
@@ -103,7 +103,10 @@ def write_listpack(elements: Iterable[bytes | int]) -> bytes:
 
 
 def _encode_backlen(size_bytes: int) -> bytes:
-    """Encode a backlen, which is read backwards: seven bits a byte, the top bit set if more follow."""
+    """Encode a listpack element's backlen, which is read from its last byte to its first.
+
+    Each byte has seven bits of the size. Its top bit is set if there is another byte to read.
+    """
     first, *others = reversed(range(0, 7 * _backlen_bytes(size_bytes), 7))
     return bytes([size_bytes >> first, *(size_bytes >> at & 0x7F | 0x80 for at in others)])
 
@@ -122,7 +125,7 @@ def read_ziplist(data: bytes) -> list[bytes]:
     at = _ZIPLIST_HEADER_BYTES
     found = []
     while data[at] != _END:
-        at += 5 if data[at] == _LONG_PREVIOUS else 1  # the length of the element before
+        at += 5 if data[at] == _LONG_PREVIOUS else 1  # skip the length of the previous element
         first = data[at]
         if first < 0xC0:
             if first < 0x40:
@@ -155,7 +158,9 @@ def read_zipmap(data: bytes) -> list[bytes]:
     at = 1
     found = []
     while data[at] != _END:
-        for free_bytes in (0, 1):  # behind the length of a value: how many unused bytes follow it
+        # Read a name, then a value. A value's length is followed by one more byte, which says how
+        # many unused bytes come after the value.
+        for free_bytes in (0, 1):
             size_bytes = data[at]
             at += 1
             if size_bytes == _LONG_PREVIOUS:
@@ -174,7 +179,7 @@ _INTSET_LETTERS: Final = {2: "h", 4: "i", 8: "q"}
 
 
 def read_intset(data: bytes) -> list[bytes]:
-    """The integers as their digits, the lowest first."""
+    """Return the members of an intset as decimal strings, in ascending order."""
     size_bytes, count = struct.unpack_from("<II", data)
     if size_bytes not in _INTSET_LETTERS or len(data) != 8 + count * size_bytes:
         raise ValueError
@@ -189,9 +194,9 @@ def read_intset(data: bytes) -> list[bytes]:
 def lzf_decompress(data: bytes, size_bytes: int) -> bytes:
     """Decompress LZF data to exactly ``size_bytes`` bytes.
 
-    A byte below 32 says how many bytes follow as they are, less one. Any other begins a reference
-    to what was there before: three bits for the length, less two, and 13 for the distance, less
-    one. If the three are all 1, another byte adds to the length.
+    A control byte n below 32 is followed by n + 1 literal bytes. Any other control byte begins a
+    back-reference into the output: 3 bits for the length minus 2, and 13 bits for the distance
+    minus 1. If the 3 bits are all set, an extra byte is added to the length.
     """
     text = bytearray()
     at = 0
@@ -212,7 +217,7 @@ def lzf_decompress(data: bytes, size_bytes: int) -> bytes:
         if start < 0 or len(text) + length > size_bytes:
             raise ValueError
         pattern = text[start : start + length]
-        # It may reach into what it adds itself: a long run of one byte is written like that.
+        # A reference may overlap the bytes that it produces. That is how repetitions are encoded.
         while len(pattern) < length:
             pattern += pattern[: length - len(pattern)]
         text += pattern

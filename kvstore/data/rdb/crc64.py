@@ -1,7 +1,7 @@
 """CRC-64 with the Jones polynomial: the checksum of Redis' dumps.
 
-An integer stands for a polynomial: bit n is the factor of x**n, and ^ adds. So Python's long
-integers do the work, which byte by byte would take thirty times as long.
+An integer stands for a polynomial over GF(2): bit n is the coefficient of x**n, and ^ is addition.
+So Python's big integers do the work, thirty times as fast as a loop over the bytes.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Final
 _GENERATOR: Final = 1 << 64 | 0xAD93D23594C935A9
 _REVERSED_BYTES: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 
-# The generator divides x**6953 + x**3171 + ... + 1, found by a search among such short sums. So a
-# bit at the highest exponent can be moved to the other exponents instead. It also divides the
-# squares of that sum, whose exponents are twice as high.
+# The sparse polynomial x**6953 + x**3171 + ... + 1 is a multiple of the generator; it was found by
+# a search. So replacing x**6953 with the other terms shortens a number without changing its
+# remainder. The same holds for the square of that polynomial, whose exponents are doubled.
 _TOP_EXPONENT: Final = 6953
 _OTHER_EXPONENTS: Final = (3171, 2341, 1203, 716, 497, 329, 0)
 _SQUARES: Final = 6
@@ -21,12 +21,12 @@ _CHUNK_BYTES: Final = 32 * 1024  # fits into the processor's cache
 
 
 def crc64(data: bytes, before: int = 0) -> int:
-    """The checksum of data, which may follow other data with the checksum ``before``."""
+    """Return the checksum of ``data``. To continue an earlier checksum, pass it as ``before``."""
     number = _reverse_bits(before)
     for start in range(0, len(data), _CHUNK_BYTES):
-        # The lowest bit of each byte goes first.
+        # This CRC is reflected: it takes the lowest bit of each byte first.
         chunk = data[start : start + _CHUNK_BYTES].translate(_REVERSED_BYTES)
-        # A checksum is the remainder of the data with 64 zeros behind it.
+        # A CRC is the remainder of the data after 64 zero bits are appended.
         bits = int.from_bytes(chunk, "big") << 64
         number = _fold(number << 8 * len(chunk) ^ bits, _SQUARES)
     for squares in reversed(range(_SQUARES)):
@@ -35,7 +35,7 @@ def crc64(data: bytes, before: int = 0) -> int:
 
 
 def _fold(number: int, squares: int) -> int:
-    """A number with the same remainder, and at most ``_TOP_EXPONENT << squares`` bits."""
+    """Shorten a number to ``_TOP_EXPONENT << squares`` bits, keeping its CRC remainder."""
     top = _TOP_EXPONENT << squares
     while high := number >> top:
         number ^= high << top

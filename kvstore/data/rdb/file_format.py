@@ -2,16 +2,17 @@
 
     REDIS0010 | auxiliary fields, databases and keys, each behind an opcode | end | CRC-64
 
-Valkey uses the same format. From version 9 on its files begin with VALKEY080, and some opcodes mean
-other things there.
+Valkey uses the same format. From version 9 on its files begin with VALKEY080, and some opcodes have
+other meanings there.
 
-Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary
-field before such a hash has their expiry. Redis and Valkey skip it.
+This store writes the format of Redis 7.0, in which hash fields can't expire. So it puts their
+expiries into an auxiliary field before the hash, which Redis and Valkey skip:
 
     kvstore-field-expiry | the key; for each field that expires: its name, 8 bytes of Unix ms
 
-``kvstore/persistence/rdb_writer.py`` writes such files, and ``kvstore/in_place_of_redis/readers/rdb_file_reader.py`` reads
-them. The values in them are encoded by ``kvstore/data/rdb/serialization.py``.
+``kvstore/persistence/rdb_writer.py`` writes such files, and
+``kvstore/in_place_of_redis/readers/rdb_file_reader.py`` reads them. The values in them are encoded
+by ``kvstore/data/rdb/serialization.py``.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ VALKEY_MAGIC: Final = b"VALKEY"
 HEADER_BYTES: Final = 9
 CHECKSUM_BYTES: Final = 8
 
-# Opcodes. A lower number is the type of a value.
+# A byte below FIRST_OPCODE is not an opcode, but the type of a value.
 FIRST_OPCODE: Final = 200
 TEMPLATE, SLOT, FUNCTIONS, MODULE, IDLE, FREQUENCY = 242, 244, 245, 247, 248, 249
 AUX, RESIZE_DB, EXPIRES_MS, EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
-SLOT_IMPORT: Final = KEY_METADATA  # the opcode's meaning in a Valkey file
+SLOT_IMPORT: Final = KEY_METADATA  # Valkey uses the same opcode for another purpose
 FIELD_EXPIRY: Final = b"kvstore-field-expiry"  # the name of the auxiliary field
 
 
@@ -46,7 +47,10 @@ def has_rdb_magic(data: bytes) -> bool:
 
 
 def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
-    """The auxiliary field that has the expiry of a hash's fields. The hash must be the next key."""
+    """Encode the auxiliary field that holds a hash's field expiries.
+
+    The hash must be the next key in the file.
+    """
     ends = (
         write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
     )
@@ -55,13 +59,15 @@ def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
 
 
 def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbValue:
-    """Add the expiries of an auxiliary field to a hash, if they are for its key.
+    """Return the hash with the field expiries from the auxiliary field that preceded it.
 
-    ``reader`` has the field's value. Raises ValueError.
+    ``reader`` reads the value of that auxiliary field. If it names another key, the hash is
+    returned unchanged. Raises ValueError.
     """
     ends_ms = {}
     try:
-        if reader.read_string() != key:  # a tool has removed the key that it was about
+        # The expiries are for another key if a tool has removed their hash from the file.
+        if reader.read_string() != key:
             return fields
         while not reader.is_at_end:
             name = reader.read_string()

@@ -1,15 +1,18 @@
 """RDB value serialization: the format of DUMP, and of the keys in a ``dump.rdb``.
 
 Rule 1: this module reads every encoding that Redis 2 to 8 and Valkey up to 9 have written. It
-writes the simplest one that 7.0 reads, as Redis re-encodes what it loads. Only expiring fields need
-7.4.
-Rule 2: it knows no keys and no commands. ``kvstore/data/dump.py`` puts values into the store.
-Rule 3: malformed data raises RdbError. Time and memory follow from the bytes that are there, not
-from what they claim. Compressed data may expand to ``decompress_budget`` bytes in all.
+writes the simplest encoding that Redis 7.0 reads, since Redis re-encodes what it loads anyway. Only
+hashes with expiring fields need Redis 7.4.
 
-Source: the forms were found out from dumps of Redis 6.2, 7.0, 8.6 and 8.8 and of Valkey 8.1 and
-9.1, and from
-descriptions of the others, which are those of Redis 8.10. Tests exchange values with Redis 7.0.15.
+Rule 2: this module knows no keys and no commands. ``kvstore/data/dump.py`` puts values into the
+store.
+
+Rule 3: malformed data raises RdbError. Time and memory depend on the bytes that are really there,
+never on a length that the data claims. All compressed data together may expand to at most
+``decompress_budget`` bytes.
+
+Source: the encodings were derived from dumps of Redis 6.2, 7.0, 8.6 and 8.8, and of Valkey 8.1 and
+9.1. Those of Redis 8.10 were derived from descriptions. Tests exchange values with Redis 7.0.15.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class RdbError(ValueError):
 
 
 class UnsupportedTypeError(RdbError):
-    """This store lacks the value's type. The reader has skipped the value."""
+    """The value has a type that this store does not support. The reader has skipped the value."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f"its type is {name}, which can't be stored here")
@@ -60,28 +63,28 @@ class ListValue(list[bytes]):
 
 
 class SetValue(list[bytes]):
-    """The members of a set, each once."""
+    """The members of a set, without duplicates."""
 
 
 class HashValue(list[tuple[bytes, bytes]]):
-    """Fields with their values, each once."""
+    """The (field, value) pairs of a hash, without duplicate fields."""
 
 
 class ExpiringHashValue(list[tuple[bytes, bytes, int]]):
-    """Fields with their values, and when they expire, in milliseconds of Unix time; 0: never."""
+    """The (field, value, expiry) triples of a hash. The expiry is in Unix ms, and 0 means never."""
 
 
 class SortedSetValue(list[tuple[bytes, float]]):
-    """Members with their scores, each once, in any order. No score is NaN."""
+    """The (member, score) pairs of a sorted set, in any order, without duplicates or NaN."""
 
 
-# 64 bits of milliseconds, and 64 bits that tell entries of the same one apart.
+# A stream id as one integer: milliseconds in the upper 64 bits, and the sequence number below.
 StreamId = int
-StreamEntry = tuple[StreamId, list[bytes]]  # with alternating fields and values
+StreamEntry = tuple[StreamId, list[bytes]]  # an id, and alternating fields and values
 
 
 class RdbPendingEntry(NamedTuple):
-    """An entry that a consumer has got, and not acknowledged."""
+    """A stream entry that was delivered to a consumer, but not acknowledged."""
 
     id: StreamId
     delivered_ms: int  # Unix time
@@ -93,10 +96,10 @@ class RdbConsumerGroup(NamedTuple):
     """A consumer group."""
 
     name: bytes
-    last_id: StreamId  # the last one that was delivered
-    entries_read: int | None  # None: Redis does not know
-    consumers: dict[bytes, int]  # when each was last seen, in Unix time
-    pending: list[RdbPendingEntry]  # the lowest id first
+    last_id: StreamId  # the id of the last delivered entry
+    entries_read: int | None  # None if unknown
+    consumers: dict[bytes, int]  # each consumer's seen-time, in Unix ms
+    pending: list[RdbPendingEntry]  # sorted by id
 
 
 class StreamValue(NamedTuple):
@@ -115,10 +118,10 @@ RdbValue = (
 
 
 def canonical_form(content: RdbValue) -> RdbValue:
-    """Normalize a value, so that equal values compare equal.
+    """Normalize a value, so that two dumps of the same content compare equal.
 
-    They may differ in the order of unordered elements, and in the type of a hash without expiring
-    fields: Redis keeps writing one that had such a field as if it still had.
+    Unordered elements are sorted. A hash of the expiring type that has no expiring field becomes an
+    ordinary hash, because Redis keeps that type after the last expiry is removed.
     """
     if isinstance(content, ExpiringHashValue) and not any(end for _, _, end in content):
         content = HashValue((field, value) for field, value, _ in content)
@@ -136,15 +139,17 @@ def strip_field_expiries(content: RdbValue) -> RdbValue:
 
 # ---- The parts of the format ---------------------------------------------------------------------
 
-# The first two bits of a length are its kind: 6 or 14 bits of length, a longer one, or no length.
+# The first two bits of a length tell its encoding: 6 bits, 14 bits, 32 or 64 bits in the next
+# bytes, or "special", which marks an integer or a compressed string instead of a length.
 _LENGTH_14, _LENGTH_32, _LENGTH_64, _SPECIAL = 0x40, 0x80, 0x81, 0xC0
-_INTEGER_BYTES: Final = (1, 2, 4)  # by the kind of special string; kind 3 is a compressed one
+# The sizes of the special encodings 0, 1 and 2, which are integers.
+_INTEGER_BYTES: Final = (1, 2, 4)
 _COMPRESSED: Final = 3
 _SCORE_BYTES: Final = 8
 _ID_BYTES: Final = 16
-_HALF: Final = 2**64 - 1  # the bits of one half of an id
-_UNKNOWN: Final = 2**64 - 1  # how many entries a group has read
-_COUNT_MAX: Final = 2**63  # counting up from here never overflows 64 bits
+_HALF: Final = 2**64 - 1  # masks one half of a stream id
+_UNKNOWN: Final = 2**64 - 1  # a group's entries-read if it is not known
+_COUNT_MAX: Final = 2**63  # a counter up to this value can't overflow 64 bits in practice
 NO_PRODUCER_IDS: Final = (
     "Streams come without the ids that producers gave their entries: XADD knows no IDMP here."
 )
@@ -157,11 +162,13 @@ class RdbReader:
         self.data = data
         self.at = 0
         self.decompress_budget = decompress_budget  # in bytes
-        self.templates: dict[int, list[bytes]] = {}  # names of fields that many hashes share
+        self.templates: dict[int, list[bytes]] = {}  # field names shared by hashes, by template id
         self.dropped: set[str] = set()  # warnings about data that this store drops
-        # False: lists and streams, which compress best, are only checked, and lose their elements.
+        # If False, the elements of lists and streams are validated but not kept. That saves memory,
+        # because those types expand most when they are decompressed.
         self.keeps_elements = True
-        # Called with the elements and bytes that were unpacked so far. It may raise.
+        # Called with the number of elements and bytes unpacked so far. It may raise to stop
+        # reading.
         self.on_unpacked: Callable[[int, int], None] = lambda count, size_bytes: None
         self._unpacked_count = self._unpacked_bytes = 0
 
@@ -214,7 +221,7 @@ class RdbReader:
         return self.unpack(parse, self.read_string())
 
     def unpack(self, parse: Callable[[bytes], list[bytes]], packed: bytes) -> list[bytes]:
-        """The elements in a string that was read."""
+        """Parse the elements out of ``packed``, such as a listpack, and report their number."""
         elements = parse(packed)
         self._count_unpacked(len(elements), 0)
         return elements
@@ -227,7 +234,7 @@ class RdbReader:
     def read_strings(self, count: int, tail_bytes: int = 0) -> list[bytes]:
         """Read ``count`` strings, each with the ``tail_bytes`` bytes that follow it.
 
-        Short strings, as most are, are read inline to save a call.
+        Most strings are short, and those are read inline to save a call.
         """
         data, at = self.data, self.at
         found = []
@@ -272,7 +279,7 @@ def write_string(value: bytes) -> bytes:
 
 
 def _write_string_or_int(value: bytes) -> bytes:
-    """A string, in a shorter form if it is a small integer."""
+    """Encode a string, in RDB's shorter integer form if it is a number that fits 32 bits."""
     number = parse_canonical_int(value) if len(value) <= 11 else None
     if number is not None:
         for kind, size_bytes in enumerate(_INTEGER_BYTES):
@@ -287,7 +294,7 @@ def _write_string_or_int(value: bytes) -> bytes:
 def read_value(reader: RdbReader, kind: int | None = None) -> RdbValue:
     """Read a value, and its type code unless ``kind`` gives it. Raises RdbError.
 
-    Collections other than streams may be empty, as old versions of Redis left some.
+    The result may be an empty collection, because old versions of Redis saved such keys.
     """
     try:
         number = reader.read_uint(1) if kind is None else kind
@@ -303,7 +310,8 @@ def read_value(reader: RdbReader, kind: int | None = None) -> RdbValue:
         raise RdbError("its value is damaged") from error
 
 
-# What stands before each part of a module's value, and how many bytes that has. Others are lengths.
+# In a module's value, each item begins with an opcode. 0 ends the value, 5 is a string, 3 and 4 are
+# floats of 4 and 8 bytes, and the others are integers, which are encoded like lengths.
 _MODULE_END, _MODULE_STRING = 0, 5
 _MODULE_BYTES: Final = {3: 4, 4: 8}
 
@@ -326,7 +334,7 @@ KEY_METADATA: Final = 243
 def skip_key_metadata(reader: RdbReader) -> None:
     """Skip the metadata that modules attach to a key."""
     for _ in range(reader.read_length()):
-        reader.take(4)  # whose it is
+        reader.take(4)  # identifies the owner of the metadata
         skip_module(reader)
 
 
@@ -335,22 +343,22 @@ _NAME_LENGTH: Final = 9
 
 
 def _reject_module_value(reader: RdbReader) -> RdbValue:
-    number = reader.read_length() >> 10  # the rest is a version
+    number = reader.read_length() >> 10  # the low 10 bits are the module's encoding version
     name = [_NAME_LETTERS[number >> 6 * at & 63] for at in reversed(range(_NAME_LENGTH))]
     skip_module(reader)
     raise UnsupportedTypeError(bytes(name).decode())
 
 
-# What marks the elements of an array that are strings, and those that are numbers.
+# The tags that mark an element of Redis' array type as a string or as a number.
 _STRINGS, _NUMBERS = (0, 3), (1, 2)
 
 
 def _reject_array_type(reader: RdbReader) -> RdbValue:
     count = reader.read_length()
     if reader.read_length():
-        reader.read_length()  # where the next element goes
+        reader.read_length()  # skip the position of the next insertion
     for _ in range(count):
-        reader.read_length()  # its index
+        reader.read_length()  # skip the element's index
         if (mark := reader.read_length()) in _STRINGS:
             reader.read_string()
         elif mark in _NUMBERS:
@@ -381,8 +389,8 @@ def _make_hash(items: Sequence[bytes]) -> HashValue:
     return value
 
 
-_EXPIRY_MS_MAX: Final = 2**48  # Redis keeps that many
-_NEVER: Final = 2**64 - 1  # as Valkey 9 writes it
+_EXPIRY_MS_MAX: Final = 2**48  # Redis stores a field's expiry in 48 bits
+_NEVER: Final = 2**64 - 1  # how Valkey 9 writes "no expiry"
 
 
 def _make_expiring_hash(triples: Iterable[tuple[bytes, bytes, int]]) -> ExpiringHashValue:
@@ -417,12 +425,12 @@ def _read_expiring_hash(reader: RdbReader) -> ExpiringHashValue:
 
 
 def _read_expiring_hash_listpack(reader: RdbReader) -> ExpiringHashValue:
-    reader.read_uint(8)  # the earliest expiry
+    reader.read_uint(8)  # skip the earliest expiry
     items = reader.read_packed(read_listpack)
     return _make_expiring_hash(zip(items[::3], items[1::3], map(int, items[2::3]), strict=True))
 
 
-# How the names of fields stand in a value that brings its own: in a listpack, or one by one.
+# How a hash with an inline template stores its field names: in a listpack, or as single strings.
 _PACKED_NAMES, _SINGLE_NAMES = 0, 1
 
 
@@ -442,13 +450,16 @@ def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> Hash
 def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     names = _read_inline_template(reader)
     if is_packed:
-        _, *values = reader.read_packed(read_listpack)  # the template has a number in Redis
+        _, *values = reader.read_packed(read_listpack)  # skip Redis' id of the template
         return _hash_from_template(names, values)
     return _hash_from_template(names, reader.read_strings(len(names)))
 
 
 def _read_shared_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
-    """Read a hash that uses a shared template. Only files have these: ``RdbReader.templates``."""
+    """Read a hash whose field names are in a shared template from ``RdbReader.templates``.
+
+    Only RDB files have such hashes, and DUMP payloads do not.
+    """
     if is_packed:
         number, *values = reader.read_packed(read_listpack)
         return _hash_from_template(reader.templates[int(number)], values)
@@ -512,7 +523,8 @@ def _read_quicklist_v2(reader: RdbReader) -> ListValue:
 
 # ---- Streams -------------------------------------------------------------------------------------
 
-# An entry has the fields of the first one in its listpack, or its own.
+# The flags of a stream entry. _SAME_FIELDS means that it has the same field names as the first
+# entry of its listpack, and does not repeat them.
 _DELETED, _SAME_FIELDS = 1, 2
 
 
@@ -524,12 +536,12 @@ def _read_stream(reader: RdbReader, version: int) -> StreamValue:
         entries += found if reader.keeps_elements else ((entry_id, []) for entry_id, _ in found)
     count, last_id = reader.read_length(), reader.read_stream_id()
     ids = [entry_id for entry_id, _ in entries]
-    # They grow, from more than 0 to the last one that there ever was.
+    # The ids must be above 0, strictly ascending, and no higher than the stream's last id.
     if count != len(ids) or [0, *ids] != sorted({0, *ids}) or max(ids, default=0) > last_id:
         raise ValueError
     deleted_id_max, entries_added = 0, count
     if version >= 2:
-        reader.read_stream_id()  # that of the first entry
+        reader.read_stream_id()  # skip the id of the first entry
         deleted_id_max, entries_added = (
             reader.read_stream_id(),
             _check_counter_overflow(reader.read_length()),
@@ -549,16 +561,16 @@ def _read_stream(reader: RdbReader, version: int) -> StreamValue:
 
 def _skip_idempotent_producers(reader: RdbReader) -> None:
     """Skip the state with which Redis 8.6 detects repeated XADDs (IDMP)."""
-    reader.read_length()  # how long it remembers them
-    reader.read_length()  # how many
+    reader.read_length()  # how long producers' ids are remembered
+    reader.read_length()  # how many ids are remembered
     producers_count = reader.read_length()
     for _ in range(producers_count):
         reader.read_string()
         for _ in range(reader.read_length()):
             reader.read_string()
             reader.read_stream_id()
-    reader.read_length()  # how many there were
-    reader.read_length()  # and how many were repeated
+    reader.read_length()  # how many ids were ever added
+    reader.read_length()  # how many duplicates were detected
     if producers_count:
         reader.dropped.add(NO_PRODUCER_IDS)
 
@@ -573,7 +585,7 @@ def _estimate_entries_read(
 
 
 def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[StreamEntry]:
-    """The entries of a listpack, in which numbers stand between fields and values."""
+    """Yield the entries in one listpack of a stream, except those marked as deleted."""
 
     def number() -> int:
         return int(next(elements, b""))
@@ -584,12 +596,12 @@ def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[S
             raise ValueError
         return found
 
-    count = number() + number()  # those that are there, and those that were deleted
+    count = number() + number()  # live entries plus deleted entries
     fields = items(number())
     number()
     for _ in range(count):
         flags = number()
-        # Each half is a delta from that of the first id, and may wrap around.
+        # Both halves of the id are stored as deltas from the first id, and may wrap around.
         time, sequence = (first_id >> 64) + number() & _HALF, first_id + number() & _HALF
         if flags & _SAME_FIELDS:
             entry_items = [*chain.from_iterable(zip(fields, items(len(fields)), strict=True))]
@@ -611,9 +623,11 @@ def _check_counter_overflow(number: int) -> int:
     return number
 
 
-# XNACK leaves entries that nobody owns. Here their consumer has this name, as XPENDING shows it in Redis.
+# XNACK leaves pending entries without an owner. They get this consumer name, which is also what
+# Redis' XPENDING shows for them.
 NO_CONSUMER: Final = b""
-# XNACK FATAL sets the highest count that there is. This one leaves room for more deliveries.
+# XNACK FATAL sets the delivery count to the 64-bit maximum. Counts are capped at this lower value
+# when read, so that further deliveries can't overflow them.
 _DELIVERIES_MAX: Final = 2**62
 
 
@@ -632,7 +646,7 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
         if len(consumers) < number:
             raise ValueError
         if version >= 3:
-            reader.read_uint(8)  # when it last got something
+            reader.read_uint(8)  # skip the consumer's active-time
         for _ in range(reader.read_length()):
             entry_id = reader.read_raw_stream_id()
             pending.append(RdbPendingEntry(entry_id, *delivered.pop(entry_id), consumer))
@@ -648,7 +662,7 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
     return RdbConsumerGroup(name, last_id, known, consumers, sorted(pending))
 
 
-# By the number of the type. Valkey 9 has one of its own for hashes with fields that expire.
+# The reader for each RDB type code. Type 22 is Valkey 9's hash with expiring fields.
 _READERS: Final[dict[int, Callable[[RdbReader], RdbValue]]] = {
     0: lambda reader: reader.read_string(),
     1: lambda reader: _make_list(reader.read_strings(reader.read_length())),
@@ -688,7 +702,7 @@ _pack_score: Final = struct.Struct("<d").pack
 
 
 def write_value(value: RdbValue) -> bytes:
-    """A value with its type before it."""
+    """Encode a value in RDB format, beginning with its type code."""
     match value:
         case bytes():
             return b"\x00" + _write_string_or_int(value)
@@ -707,7 +721,7 @@ def write_value(value: RdbValue) -> bytes:
             return b"".join(write_stream_pieces(value, len(value.entries), value.entries))
 
 
-# The types of the values whose elements simply follow their count.
+# The type codes of the values that are written as a count, followed by their elements.
 _PLAIN_TYPES: Final[dict[type, bytes]] = {
     bytes: b"\x00",
     ListValue: b"\x01",
@@ -718,22 +732,25 @@ _PLAIN_TYPES: Final[dict[type, bytes]] = {
 
 
 def write_value_header(kind: type, length: int) -> bytes:
-    """The type and the length of a string, list, set, hash or sorted set that is written in pieces."""
+    """Encode the type code and the length of a value whose content is then written in pieces.
+
+    ``kind`` must be the class for a string, list, set, hash or sorted set.
+    """
     return _PLAIN_TYPES[kind] + write_length(length)
 
 
 def write_scored_member(member: bytes, score: float) -> bytes:
-    """An element of a sorted set."""
+    """Encode one member of a sorted set, with its score."""
     return write_string(member) + _pack_score(score)
 
 
-_JOINED_MAX: Final = 10_000  # a join holds the GIL
+_JOINED_MAX: Final = 10_000  # strings per ``join``, which holds the GIL
 
 
 def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:
     left, parts = iter(strings), [write_length(count)]
     while part := [
-        # As ``write_string`` does. Most are short, and a call takes longer.
+        # ``write_string`` is inlined for short strings, which are the most common.
         _SHORT[len(s)] + s if len(s) < _LENGTH_14 else write_string(s)
         for s in islice(left, _JOINED_MAX)
     ]:
@@ -766,7 +783,11 @@ _NODE_ENTRIES: Final = 100  # as many as Redis puts into one listpack
 def write_stream_pieces(
     stream: StreamValue, count: int, entries: Iterable[StreamEntry]
 ) -> Iterator[bytes]:
-    """Yield ``write_value`` of a stream in pieces, with ``count`` ``entries`` in place of its own."""
+    """Yield the RDB encoding of a stream in pieces.
+
+    ``stream.entries`` is ignored. The ``count`` entries come from ``entries`` instead, so that they
+    need not all be in memory.
+    """
     yield b"\x13" + write_length(-(-count // _NODE_ENTRIES))
     left, first_id = iter(entries), 0
     while node := [*islice(left, _NODE_ENTRIES)]:
@@ -791,7 +812,7 @@ def _write_stream_id(entry_id: StreamId) -> bytes:
 
 
 def _id_delta(start: int, end: int) -> int:
-    """What to add to one half of an id to get that of another, as a signed number of 64 bits."""
+    """Return ``end - start`` as a signed 64-bit number, for one half of a stream id."""
     distance = end - start & _HALF
     return distance - (distance >> 63 << 64)
 
