@@ -62,7 +62,7 @@ def _parse_point(longitude: bytes, latitude: bytes) -> GeoPoint:
 
 
 def parse_geoadd(argv: Argv) -> ZaddArgs:
-    """Raises BadRequestError."""
+    """Convert the arguments of GEOADD to those of ZADD. Raises BadRequestError."""
     at, flags = 2, frozenset[bytes]()
     while at < len(argv) and (arg := argv[at].upper()) in {b"NX", b"XX", b"CH"}:
         flags |= {arg}
@@ -81,19 +81,19 @@ class GeoSearchOptions(NamedTuple):
     """The arguments of GEOSEARCH, GEORADIUS and their relatives."""
 
     source: bytes
-    center: GeoPoint | bytes | None = None  # or a member of the source
+    center: GeoPoint | bytes | None = None  # a point, or the name of a member
     area: SearchArea | None = None
-    unit_m: float = 1.0  # of the distances in the result
+    unit_m: float = 1.0  # metres per unit of the distances in the result
     order: bytes = b""  # ASC or DESC
     limit: int | None = None  # COUNT
-    is_any: bool = False  # whether any points will do, and not only the nearest
-    fields: frozenset[bytes] = frozenset()  # _FIELDS that the reply has
+    is_any: bool = False  # ANY: return the first matches found, not the nearest
+    fields: frozenset[bytes] = frozenset()  # which of WITHDIST, WITHHASH and WITHCOORD
     target: bytes | None = None  # the key that gets the result
     stores_distances: bool = False
     event: str = "geosearchstore"
 
     def with_circle(self, radius: bytes, unit: bytes) -> GeoSearchOptions:
-        """Raises BadRequestError."""
+        """Return these options with a circle as the search area. Raises BadRequestError."""
         number = parse_double(radius, "need numeric radius")
         if number < 0:
             raise BadRequestError("radius cannot be negative")
@@ -102,7 +102,7 @@ class GeoSearchOptions(NamedTuple):
         return self._replace(area=SearchArea(radius_m, radius_m, is_circle=True), unit_m=unit_m)
 
     def with_box(self, width: bytes, height: bytes, unit: bytes) -> GeoSearchOptions:
-        """Raises BadRequestError."""
+        """Return these options with a box as the search area. Raises BadRequestError."""
         sides = (
             parse_double(width, "need numeric width"),
             parse_double(height, "need numeric height"),
@@ -185,7 +185,7 @@ def parse_georadius(argv: Argv) -> GeoSearchOptions:
 
 
 def _store_key(argv: Argv) -> Argv:
-    """The key that gets the result of GEORADIUS, if there is one. The last STORE counts."""
+    """Return the key after the last STORE or STOREDIST of GEORADIUS; an empty sequence if none."""
     return [(), *(rest for arg, rest in _radius_options(argv) if arg in _STORES)][-1]
 
 
@@ -229,7 +229,7 @@ def parse_geosearch(argv: Argv) -> GeoSearchOptions:
 
 
 class Degrees(Double):
-    """A longitude or latitude, with all its digits."""
+    """A longitude or latitude in a reply, which is printed with 17 decimal places."""
 
     __slots__ = ()
 
@@ -277,7 +277,7 @@ def geohash_(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 
 
 def parse_geodist(argv: Argv) -> float:
-    """How many metres its unit has; raises BadRequestError."""
+    """Return the length of GEODIST's unit in metres. Raises BadRequestError."""
     if len(argv) > 5:
         raise syntax_error()
     return _parse_unit(argv[4]) if len(argv) == 5 else 1.0
@@ -295,17 +295,19 @@ def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
 
 # ---- Searches ------------------------------------------------------------------------------------
 
-# Points are read in pages of this size, because with ANY a few may do. A cell that has more is
-# subdivided first, as most of them may lie outside.
+# Points are read in pages of this size, so that a search with ANY can stop early. A cell with more
+# points is first subdivided, because most of them may lie outside the search area.
 _PAGE_POINTS: Final = 200
-_ELEMENTS_PER_MATCH: Final = 3  # that take as much memory: part of the peer protocol
-_DISTANCE: Final = itemgetter(0)  # of a match
+# A match takes as much memory as this many elements. All nodes must agree on this number, because
+# it decides whether a write is refused.
+_ELEMENTS_PER_MATCH: Final = 3
+_DISTANCE: Final = itemgetter(0)  # the distance in a GeoMatch
 
 
 def _candidate_ranks(
     members: SortedSet, cell: Cell, within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
-    """The rank ranges of a cell's points that may be in the area."""
+    """Yield the (start, stop) rank ranges of the points in a cell that may be in the search area."""
     scores, bounds = within.score_range(cell), within.bounds
     if scores is None:
         return
@@ -324,7 +326,10 @@ def _candidate_ranks(
 def _pages(
     blocks: Blocks, members: SortedSet, cells: Iterable[Cell], within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
-    """The ``_candidate_ranks`` of all cells. Raises LongReadError."""
+    """Yield the rank ranges to examine in all cells, and charge them to the read budget.
+
+    Raises LongReadError.
+    """
     for cell in cells:
         for start, stop in _candidate_ranks(members, cell, within):
             blocks.charge_read(SINGLE_READ_COST * (stop - start))
@@ -334,7 +339,10 @@ def _pages(
 def _sort_by_estimates(
     blocks: Blocks, found: list[GeoMatch], within: AreaFilter, search: GeoSearchOptions
 ) -> list[GeoMatch]:
-    """Sort as by the exact distances. Only points that their estimates can't tell apart are measured."""
+    """Sort matches with estimated distances into the order of their exact distances.
+
+    The exact distance is computed only for points whose estimates are too close to decide.
+    """
     doubt_m, is_reversed = 2 * ESTIMATE_ERROR_M, search.order == b"DESC"
 
     def sort(matches: list[GeoMatch], limit: int | None = None) -> list[GeoMatch]:
@@ -352,7 +360,7 @@ def _sort_by_estimates(
 
 
 def _while_they_fit(keys: Keyspace, points: Iterable[GeoMatch]) -> Iterator[GeoMatch]:
-    """Yield the points that a write has found. Raises OutOfMemoryError if they are too many."""
+    """Yield the points, and raise OutOfMemoryError once there are too many to hold in memory."""
     names_bytes = 0
     for count, point in enumerate(points, 1):
         names_bytes += len(point[1])
@@ -371,18 +379,20 @@ def _search_points(
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
     within, has_distances = AreaFilter(center, area), b"WITHDIST" in search.fields
-    # Estimates are of no use if all distances are shown. A write never depends on the C library.
+    # Estimating distances saves nothing if the reply shows the exact distance of every match. A
+    # write never estimates, because estimates use the C library and may differ between nodes.
     shows_all = has_distances and (search.limit is None or search.is_any)
     estimates = within.can_estimate and search.target is None and not shows_all
     select = within.estimate if estimates else within.select
     pages = _pages(keys.blocks, members, geohash.covering_cells(center, area), within)
-    # A long read starts again on a snapshot, so it should end before it has measured anything.
+    # List all pages first, which charges the read budget. A read that is too long then fails before
+    # it has computed any distance, and wastes no work when it is retried on a snapshot.
     points: Iterator[GeoMatch] = chain.from_iterable(
         select(*members.columns(*page)) for page in (pages if search.is_any else [*pages])
     )
     if search.target is not None and is_large(keys, len(members), 0):
         if search.limit is None or search.is_any:
-            return islice(points, search.limit)  # the order makes no difference to what is stored
+            return islice(points, search.limit)  # the stored set does not depend on the order
         nearest = heapq.nlargest if search.order == b"DESC" else heapq.nsmallest
         held = chain(_while_they_fit(keys, islice(points, search.limit)), points)
         return nearest(search.limit, held, key=_DISTANCE)

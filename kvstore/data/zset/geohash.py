@@ -1,8 +1,8 @@
 """Geohashes: points on the earth as numbers.
 
-Longitude and latitude are bisected repeatedly: each bit says which half has the point. Their bits,
-interleaved, make a *geohash* of 52 bits. Points with the same prefix share a cell, so a search
-scans the cells around its centre. All of it is as in Redis.
+Longitude and latitude are bisected repeatedly, and each bit says which half contains the point. The
+bits of both, interleaved, make a *geohash* of 52 bits. Points whose geohashes share a prefix lie in
+the same *cell*, so a search scans the cells around its centre. All of this works as in Redis.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from typing import Final, NamedTuple
 from kvstore.data.zset.trigonometry import arcsine, cosine, sine
 
 LONGITUDE_MAX: Final = 180.0
-LATITUDE_MAX: Final = 85.05112878  # of the maps on the web, which leave out the poles
+LATITUDE_MAX: Final = 85.05112878  # the limit of Web Mercator, which omits the poles
 _POLE: Final = 90.0
 
 _STEPS: Final = 26  # bisections of each axis
-_SMALLEST_SHARE: Final = 2.0 ** (1 - _STEPS)  # of half an axis, that its smallest interval has
+_SMALLEST_SHARE: Final = 2.0 ** (1 - _STEPS)  # the smallest interval, as a fraction of half an axis
 _EARTH_RADIUS_M: Final = 6372797.560856
-_EARTH_HALF_M: Final = 20037726.37  # around
+_EARTH_HALF_M: Final = 20037726.37  # half the circumference of the earth
 _RADIAN: Final = 0.017453292519943295
-# Beyond these an area is no rectangle on the map, not even nearly.
+# An area that reaches further than this, in metres or in degrees of longitude, is too distorted on
+# the map to get a bounding box.
 _LARGE_M: Final = 500_000.0
 _WIDE: Final = 10.0  # degrees
 _LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
@@ -40,7 +41,7 @@ class GeoPoint(NamedTuple):
 class SearchArea(NamedTuple):
     """The circle or box that a search covers."""
 
-    half_width_m: float  # or the radius, twice
+    half_width_m: float  # for a circle, both fields hold the radius
     half_height_m: float
     is_circle: bool
 
@@ -54,7 +55,10 @@ def _interval_index(degrees: float, limit: float, steps: int) -> int:
 
 
 def _interleave(latitude: int, longitude: int) -> int:
-    """Interleave the bits of both: read in base 4, binary digits are two positions apart."""
+    """Interleave the bits of both numbers.
+
+    Reading binary digits as base 4 spreads them out to every second bit.
+    """
     return int(f"{latitude:b}", 4) + 2 * int(f"{longitude:b}", 4)
 
 
@@ -64,14 +68,14 @@ def encode(point: GeoPoint) -> int:
     return _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
 
 
-# For each byte of a geohash, its four bits of one axis as a hexadecimal digit.
+# Translation tables from a byte of a geohash to its four bits of one axis, as a hexadecimal digit.
 _LONGITUDE_DIGITS, _LATITUDE_DIGITS = (
     b"".join(b"%x" % int(f"{byte:08b}"[first::2], 2) for byte in range(256)) for first in (0, 1)
 )
 
 
 def _deinterleave(geohashes: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
-    """The interval indexes of these geohashes: those of the longitudes, and of the latitudes."""
+    """Split geohashes into two sequences: their longitude indexes and their latitude indexes."""
     data, layout = struct.pack(f">{len(geohashes)}Q", *geohashes), f">{len(geohashes)}I"
     return (
         struct.unpack(layout, unhexlify(data.translate(_LONGITUDE_DIGITS))),
@@ -80,7 +84,10 @@ def _deinterleave(geohashes: Sequence[int]) -> tuple[Sequence[int], Sequence[int
 
 
 def decode(score: float) -> GeoPoint:
-    """The middle of the smallest cell. Any number will do: sorted sets may hold other scores."""
+    """Return the centre of the cell that a geohash stands for.
+
+    Any score is accepted, because ZADD can add scores that are not geohashes.
+    """
     (column,), (row,) = _deinterleave([int(score) % 2**64 if abs(score) < 2**64 else 0])
     return GeoPoint(_interval_middle(column, LONGITUDE_MAX), _interval_middle(row, LATITUDE_MAX))
 
@@ -97,7 +104,10 @@ def _interval_middle(index: int, limit: float) -> float:
 
 
 def to_base32(point: GeoPoint) -> str:
-    """The standard 11-character geohash, with latitudes up to the poles. The last is always 0."""
+    """Return the standard 11-character geohash, whose latitudes extend to the poles.
+
+    As in Redis, the last character is always 0.
+    """
     latitude = _interval_index(point.latitude, _POLE, _STEPS)
     bits = _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(47, 0, -5)) + "0"
@@ -132,14 +142,15 @@ class Origin:
 
 # ---- Cells ---------------------------------------------------------------------------------------
 
-# Steps to the north and to the east: the cell of the centre, and those around it in Redis' order.
+# The (north, east) offsets of the centre's cell and its eight neighbours, in the order in which
+# Redis scans them.
 _AROUND: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
 
 
 class _Axis(NamedTuple):
-    """The intervals of longitude or latitude, and the extent of a search area along them."""
+    """One axis of the grid of cells, and the range [low, high] that a search area covers on it."""
 
-    number: int  # of the interval that has the centre
+    number: int  # the index of the interval that contains the centre
     limit: float
     steps: int
     low: float
@@ -162,14 +173,14 @@ class _Axis(NamedTuple):
         return self.edge(first) <= self.low and self.high <= self.edge(last + 1)
 
     def needs(self, step: int) -> bool:
-        """Whether the area may reach into a neighbour."""
+        """Return whether the area may reach into the interval at offset ``step``: -1, 0 or 1."""
         if step < 0:
             return self.edge(self.number) >= self.low
         return not step or self.edge(self.number + 1) <= self.high
 
 
 def _estimate_geohash_precision(center: GeoPoint, area: SearchArea) -> int:
-    """After how many halvings a cell is about as large as the area."""
+    """Return the number of bisections after which a cell is about as large as the area."""
     half_width, half_height = area.half_width_m, area.half_height_m
     radius_m = half_width
     if not area.is_circle:
@@ -180,7 +191,8 @@ def _estimate_geohash_precision(center: GeoPoint, area: SearchArea) -> int:
     while radius_m < _EARTH_HALF_M and steps < _STEPS + 2:
         radius_m *= 2
         steps += 1
-    steps -= (abs(center.latitude) > 66) + (abs(center.latitude) > 80)  # cells are narrow there
+    # Cells get narrower towards the poles, so use larger cells there.
+    steps -= (abs(center.latitude) > 66) + (abs(center.latitude) > 80)
     return min(max(steps, 1), _STEPS)
 
 
@@ -218,7 +230,7 @@ class Cell(NamedTuple):
         return self.steps == _STEPS
 
     def subcells(self, bounds: BoundingBox) -> list[Cell]:
-        """Its quarters that an area may reach into, in the order of their scores."""
+        """Return the quarters of this cell that overlap ``bounds``, in geohash order."""
         row, column, steps = 2 * self.row, 2 * self.column, self.steps + 1
         south, middle, north = (_interval_start(row + i, LATITUDE_MAX, steps) for i in range(3))
         west, center, east = (_interval_start(column + i, LONGITUDE_MAX, steps) for i in range(3))
@@ -243,7 +255,7 @@ def bounding_box(center: GeoPoint, area: SearchArea) -> BoundingBox | None:
     if max(area.half_width_m, area.half_height_m) > _LARGE_M:
         return None
     north, east = _extent_degrees(center, area)
-    north, east = north * 1.01, east * 1.01  # on a sphere it is slightly more
+    north, east = north * 1.01, east * 1.01  # a margin for the curvature of the earth
     longitude, latitude = center
     if east > _WIDE or abs(longitude) + east > LONGITUDE_MAX:
         return None
@@ -271,23 +283,28 @@ def covering_cells(center: GeoPoint, area: SearchArea) -> list[Cell]:
 GeoMatch = tuple[float, bytes, float]  # a point's distance in metres, its member and its score
 
 _ALL_INDEXES: Final = (0, 2**32)
-# An *estimate* is a distance by the C library's functions, which are several times as fast as ours.
-# Within a bounding box, both differ by a few hundredths of a micrometre at most.
+# An *estimate* is a distance computed with the C library's trigonometry, which is several times as
+# fast as our deterministic functions. Within a bounding box, an estimate differs from the exact
+# distance by a few hundredths of a micrometre at most, so this bound is safe.
 ESTIMATE_ERROR_M: Final = 1e-5
 
 
 def _index_range(low: float, high: float, limit: float) -> tuple[int, int]:
-    """The first and last of the smallest intervals that reach into [low, high], with one to spare."""
+    """Return the indexes of the first and last of the finest intervals that overlap [low, high].
+
+    The range is widened by one interval on each side, as a margin.
+    """
     first, last = _interval_index(low, limit, _STEPS), _interval_index(high, limit, _STEPS)
-    # The intervals beyond the end of the axis count as its end.
+    # Indexes beyond the end of the axis decode to its end, so a range that reaches the end includes
+    # them all.
     return first - 1, last + 1 if last + 2 < 1 << _STEPS else _ALL_INDEXES[1]
 
 
 class AreaFilter:
     """Selects the points that lie in an area around a centre.
 
-    A distance takes long, and the cells of a search are much larger than its area. So only the points
-    in the bounding box are measured.
+    Computing a distance is slow, and the cells of a search are much larger than its area. So
+    distances are computed only for the points in the area's bounding box.
     """
 
     def __init__(self, center: GeoPoint, area: SearchArea) -> None:
@@ -299,9 +316,10 @@ class AreaFilter:
             self._rows = _index_range(bounds.south, bounds.north, LATITUDE_MAX)
 
     def score_range(self, cell: Cell) -> tuple[int, int] | None:
-        """A half-open range with the geohashes of a cell that are in the bounding box; None if none is.
+        """Return a half-open range of geohashes that covers a cell's overlap with the bounding box.
 
-        A geohash grows with each coordinate, so those of a rectangle lie between those of its corners.
+        Return None if they do not overlap. A geohash grows with each coordinate, so all geohashes
+        in a rectangle lie between those of its south-west and north-east corners.
         """
         (west, east), (south, north), (row, column, steps) = self._columns, self._rows, cell
         shift = _STEPS - steps
@@ -317,11 +335,15 @@ class AreaFilter:
         return _ALL_INDEXES[1] not in (self._columns[1], self._rows[1])
 
     def estimate(self, members: Sequence[bytes], scores: Sequence[float]) -> Iterator[GeoMatch]:
-        """Like ``select``, with distances that may be off by ESTIMATE_ERROR_M. Needs ``can_estimate``."""
+        """Like ``select``, but faster, and the distances may be off by ESTIMATE_ERROR_M.
+
+        It selects exactly the same members. Call it only if ``can_estimate`` is true.
+        """
         (west, east), (south, north) = self._columns, self._rows
         half_width_m, half_height_m, is_circle = self._area
         longitude, latitude = self._center
-        # Half the angle from the centre to the middle of an interval is index * step + offset.
+        # The haversine formula needs half the angle between the centre and a point. On each axis,
+        # that is the point's interval index * step + offset.
         x_step, y_step = _SMALLEST_SHARE * LONGITUDE_MAX, _SMALLEST_SHARE * LATITUDE_MAX
         x_offset = (x_step / 2 - LONGITUDE_MAX - longitude) * _RADIAN / 2
         y_offset = (y_step / 2 - LATITUDE_MAX - latitude) * _RADIAN / 2
@@ -345,12 +367,12 @@ class AreaFilter:
                 yield from self.select((member,), (score,))
 
     def measured(self, match: GeoMatch) -> GeoMatch:
-        """A match with its exact distance."""
+        """Return the match with its estimated distance replaced by the exact one."""
         _, member, score = match
         return self._origin.distance_m(*decode(score)), member, score
 
     def select(self, members: Sequence[bytes], scores: Sequence[float]) -> Iterator[GeoMatch]:
-        """The members that are in the area. Their scores must lie in cells."""
+        """Yield (distance, member, score) for the members in the area. Scores must be geohashes."""
         (west, east), (south, north) = self._columns, self._rows
         columns, rows = _deinterleave([*map(int, scores)])
         for member, score, column, row in zip(members, scores, columns, rows, strict=True):
@@ -365,7 +387,7 @@ class AreaFilter:
         """A point's distance from the centre; None if it is outside the area."""
         origin, (half_width_m, half_height_m, is_circle) = self._origin, self._area
         north_m = origin.north_m(latitude)
-        if north_m > half_height_m * 1.000001:  # much faster than what follows
+        if north_m > half_height_m * 1.000001:  # a cheap test that rejects many points early
             return None
         if is_circle:
             distance_m = origin.distance_m(longitude, latitude)

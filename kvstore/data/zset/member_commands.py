@@ -85,7 +85,7 @@ def zrevrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
 
 
 def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
-    """How many members to draw, and whether with their scores; raises BadRequestError."""
+    """Return ZRANDMEMBER's count, and whether it has WITHSCORES. Raises BadRequestError."""
     return parse_sample_count(argv, b"WITHSCORES")
 
 
@@ -94,7 +94,8 @@ def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> 
     """Returns one random member, or several. With a negative count, members can repeat."""
     (count, has_scores), members = parsed, open_sorted_set(keys, key)
     ranks = random_ranks_for_read(keys, len(members), count)
-    drawn = members.at_ranks(reversed(ranks))  # all of them come in this order in Redis
+    # The ranks are reversed because Redis, when asked for all members, returns the highest first.
+    drawn = members.at_ranks(reversed(ranks))
     if has_scores:
         return with_scores(drawn)
     names = [name for name, _ in drawn]
@@ -108,7 +109,7 @@ def zscan(keys: Keyspace, argv: Argv) -> Reply:
     Each member that is there from the first call of a scan to the last is in one of the replies.
     """
     cursor, pairs = scan_collection(open_sorted_set(keys, argv[1]), argv)
-    # Never doubles, even in RESP3.
+    # ZSCAN returns scores as strings, even in RESP3.
     return [cursor, concatenated([(member, DOUBLE_FORMAT % score) for member, score in pairs])]
 
 
@@ -123,9 +124,9 @@ class ZaddArgs:
     flags: frozenset[bytes] = frozenset()
 
     def new_score(self, old_score: float | None, score: float) -> float | None:
-        """The score that a member gets; None if an option leaves it alone.
+        """Return a member's new score, or None if NX, XX, GT or LT prevents the change.
 
-        Raises BadRequestError for a sum that is not a number.
+        Raises BadRequestError if INCR would give NaN.
         """
         if old_score is None:
             return None if b"XX" in self.flags else score
@@ -156,8 +157,8 @@ def _check_flags(flags: frozenset[bytes], pair_count: int) -> None:
 
 
 def parse_zadd(argv: Argv) -> ZaddArgs:
-    """Raises BadRequestError."""
-    if len(argv) == 4 and argv[2].isdigit():  # as most often: one member, and no option
+    """Parse the flags and the score-member pairs of ZADD. Raises BadRequestError."""
+    if len(argv) == 4 and argv[2].isdigit():  # the common case: one member, no flags
         return ZaddArgs([(argv[3], parse_double(argv[2]))])
     at = 2
     flags: frozenset[bytes] = frozenset()
@@ -173,7 +174,7 @@ def parse_zadd(argv: Argv) -> ZaddArgs:
 
 
 def parse_zincrby(argv: Argv) -> ZaddArgs:
-    """Raises BadRequestError."""
+    """Convert the arguments of ZINCRBY to those of ZADD INCR. Raises BadRequestError."""
     return ZaddArgs([(argv[3], parse_double(argv[2]))], frozenset((b"INCR",)))
 
 
@@ -190,7 +191,7 @@ def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     """
     pairs, flags = addition.pairs, addition.flags
     members = open_sorted_set(keys, key)
-    if len(pairs) == 1 and not flags:  # as most often
+    if len(pairs) == 1 and not flags:  # the common case
         member, amount = pairs[0]
         if (old_score := members.put(member, amount)) != amount:
             save_sorted_set(keys, key, members, "zadd")
@@ -240,7 +241,7 @@ def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 
 
 def _pop_first(keys: Keyspace, key: bytes, members: SortedSet) -> tuple[bytes, Double]:
-    """Remove the member with the lowest score, as a queue does. There has to be one."""
+    """Remove and return the member with the lowest score. The sorted set must not be empty."""
     member, score = members.pop_first()
     save_sorted_set(keys, key, members, "zpopmin")
     return member, Double(score)
@@ -281,7 +282,7 @@ def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
 def _pop_from_first_nonempty(
     keys: Keyspace, names: Argv, end: bytes, count: int = 1
 ) -> tuple[bytes, Pairs] | None:
-    """The first key that has any members, and those removed from it."""
+    """Pop from the first key that has members. Return (key, popped pairs), or None if none has."""
     for key in names:
         if popped := _pop(keys, key, end, count):
             return key, popped
@@ -289,12 +290,12 @@ def _pop_from_first_nonempty(
 
 
 def parse_zmpop(argv: Argv) -> MultiPop:
-    """Raises BadRequestError."""
+    """Parse the arguments of ZMPOP. Raises BadRequestError."""
     return parse_multi_pop(argv[1:], _ENDS)
 
 
 def parse_bzmpop(argv: Argv) -> MultiPop:
-    """Raises BadRequestError."""
+    """Parse the arguments of BZMPOP, and validate its timeout. Raises BadRequestError."""
     pop = parse_multi_pop(argv[2:], _ENDS)
     parse_block_timeout_ms(argv[1])
     return pop

@@ -32,7 +32,8 @@ _T = TypeVar("_T")
 
 # ---- The ends of a range -----------------------------------------------------------------------
 
-# The rank where a range begins or ends in a sorted set.
+# A parsed bound of a range. Given a sorted set, it returns the rank at which the range begins or
+# ends.
 RangeBound = Callable[[SortedSet], int]
 # Parses a bound. The second argument is whether it is the range's end. Raises BadRequestError.
 BoundParser = Callable[[bytes, bool], RangeBound]
@@ -56,7 +57,7 @@ def _reversed_rank_bound(text: bytes, is_end: bool) -> RangeBound:
 
 def _score_bound(text: bytes, is_end: bool) -> RangeBound:
     is_open = text.startswith(b"(")
-    # Redis reads this as a C string, and takes an empty one for 0.
+    # Redis reads the score as a C string, which ends at NUL. An empty string counts as 0.
     digits = text[is_open:].partition(b"\0")[0]
     score = try_parse_double(digits.lstrip()) if digits else 0.0
     if score is None:
@@ -85,11 +86,11 @@ class RangeQuery(NamedTuple):
     stop: RangeBound
     is_reversed: bool  # the highest score comes first
     has_scores: bool
-    offset: int = 0  # in the order of the reply
-    limit: int = -1  # at most so many; less than 0: all
+    offset: int = 0  # LIMIT's offset, counted in the order of the reply
+    limit: int = -1  # LIMIT's count; a negative one means all
 
     def ranks(self, members: SortedSet) -> range:
-        """The members that are asked for, in the order of the reply."""
+        """Return the ranks of the requested members, in the order of the reply."""
         ranks = range(self.start(members), self.stop(members))
         if self.offset < 0:
             return range(0)
@@ -99,7 +100,7 @@ class RangeQuery(NamedTuple):
 
 
 def _read_ranks(read: Callable[[int, int], list[_T]], ranks: range) -> list[_T]:
-    """What ``read(start, stop)`` gives for these consecutive ranks, in their order."""
+    """Call ``read(start, stop)`` for a range of ranks, and reverse the result if it descends."""
     if not ranks:
         return []
     if ranks.step > 0:

@@ -1,6 +1,6 @@
 """Commands that combine sorted sets: ZUNION, ZINTER, ZDIFF, their STORE forms, ZINTERCARD.
 
-Sets may be among them. There each score is 1.
+An input may also be an ordinary set. Each of its members then has the score 1.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ commands: Final = CommandGroup("sorted-set", level=6)
 
 
 def _nan_to_zero(score: float) -> float:
-    """0 for what is not a number: inf - inf, and inf * 0."""
+    """Replace NaN with 0, as Redis does for inf - inf and inf * 0."""
     return 0.0 if math.isnan(score) else score
 
 
 Aggregate = Callable[[float, float], float]
-# ``min`` and ``max`` take the first one if the second is not a number, as Redis does.
+# ``min`` and ``max`` return their first argument if the second is NaN, which matches Redis.
 _AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
     b"SUM": lambda one, other: _nan_to_zero(one + other),
     b"MIN": min,
@@ -56,12 +56,12 @@ _AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
 class CombineArgs(NamedTuple):
     """The arguments of a command that combines sorted sets."""
 
-    name: str  # of the command, in small letters
+    name: str  # the command's name in lower case
     keys: Argv
     weights: Sequence[float]  # one for each key
     aggregate: Aggregate = _AGGREGATES[b"SUM"]
     has_scores: bool = False
-    limit: int | None = None  # ZINTERCARD counts no further
+    limit: int | None = None  # ZINTERCARD's LIMIT
 
     @property
     def does_store(self) -> bool:
@@ -69,7 +69,7 @@ class CombineArgs(NamedTuple):
 
 
 def parse_combine_args(argv: Argv) -> CombineArgs:
-    """Raises BadRequestError."""
+    """Parse the arguments of ZUNION, ZINTER, ZDIFF or a variant. Raises BadRequestError."""
     name = argv[0].decode().upper()
     does_store, does_count = name.endswith("STORE"), name == "ZINTERCARD"
     has_weights = not does_count and "DIFF" not in name
@@ -163,7 +163,8 @@ def _intersect(
     if operation.does_store:
         require_memory_to_read(keys, smallest.members, copies=3)
     pairs = [(member, _nan_to_zero(weight * score)) for member, score in smallest.pairs()]
-    for members, weight in others:  # one after the other: all at once may not fit into the memory
+    # Look up one source at a time, because the scores from all of them may not fit into memory.
+    for members, weight in others:
         others_scores = _scores_of(members, [member for member, _ in pairs])
         pairs = [
             (member, operation.aggregate(score, weight * others_scores[member]))
@@ -192,13 +193,17 @@ _FUNCTIONS: Final = {"zunion": _union, "zinter": _intersect, "zdiff": _diff}
 
 
 def _combine(keys: Keyspace, operation: CombineArgs) -> Iterable[ScoredMember]:
-    """The members of the result, in no order. A large one to store is computed range by range."""
+    """Return the (member, score) pairs of the result, in any order.
+
+    A large result that is to be stored is computed one range of members at a time, to save memory.
+    """
     found_by_key = {key: _open_source(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]
     charge_inline_sets(keys, (source.members for source in sources))
     weighted = [*zip(sources, operation.weights, strict=True)]
     combine = _FUNCTIONS[operation.name.removesuffix("store")]
-    if combine is not _diff:  # Redis' order, which decides how sums are rounded
+    # Process the smallest set first, as Redis does. The order affects how sums are rounded.
+    if combine is not _diff:
         weighted.sort(key=lambda source: len(source[0]))
     if not operation.does_store:
         return combine(keys, weighted, operation)

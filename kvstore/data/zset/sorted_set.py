@@ -1,8 +1,8 @@
 """``SortedSet``: the storage of sorted sets.
 
-The value's first part maps each member to its score. The second has score and member together as
-names, so it is in score order and gives the ranks. There a score is encoded as eight bytes that
-sort like the numbers.
+A sorted set consists of two ``BlockMap``s. The first maps each member to its score. The second is
+the *order map*: each of its names is a score followed by a member, so it is sorted by score and
+gives the ranks. Scores are encoded as eight bytes that sort like the numbers.
 """
 
 from __future__ import annotations
@@ -26,22 +26,23 @@ from kvstore.protocol.replies import Double, Pairs, concatenated
 ScoredMember = tuple[bytes, float]  # a member and its score
 
 _SCORE_BYTES: Final = 8
-# The two halves of a name in the order map.
+# A name in the order map is an encoded score followed by a member. These extract the two.
 _code_of: Final = itemgetter(slice(_SCORE_BYTES))
 _member_of: Final = itemgetter(slice(_SCORE_BYTES, None))
 _DOUBLE: Final = struct.Struct(">d")
-_ZERO: Final = _DOUBLE.pack(-0.0)  # as ``_encode_score`` writes 0
-_INVERTED: Final = bytes(range(255, -1, -1))  # every bit
+_ZERO: Final = _DOUBLE.pack(-0.0)  # the encoding of the score 0
+_INVERTED: Final = bytes(range(255, -1, -1))  # a translation table that flips every bit
 
 
 class SortedSet:
-    """Members in the order of their scores; those with the same score in the order of their bytes.
+    """A sorted set: members ordered by score, and by their bytes if the scores are equal.
 
-    A *rank* is the number of members before one. No score is NaN, and -0.0 is 0.0.
+    A member's *rank* is the number of members before it. No score is NaN, and -0.0 is stored as
+    0.0.
     """
 
     def __init__(self, blocks: Blocks, parts: Sequence[bytes] = (b"", b"")) -> None:
-        """``parts`` are those of a value. Without them it is a new sorted set."""
+        """Open a sorted set from the two parts of its stored value, or create an empty one."""
         self._scores = BlockMap(blocks, parts[0])
         self._order = BlockMap(blocks, parts[1])
 
@@ -52,11 +53,14 @@ class SortedSet:
 
     @property
     def members(self) -> BlockMap:
-        """The members as a set, to be read."""
+        """The map whose names are the members, for use as a set. Callers must not change it."""
         return self._scores
 
     def with_members(self, members: BlockMap) -> SortedSet:
-        """A view for ``pairs`` and ``scores``, given a ``MapSlice`` of ``members``."""
+        """Return a view whose ``pairs`` yields only the members in a ``MapSlice`` of this set.
+
+        Only ``pairs`` and ``scores`` may be used on the view.
+        """
         view = copy(self)
         view._scores = members
         return view
@@ -80,7 +84,7 @@ class SortedSet:
         }
 
     def scores_of(self, members: Sequence[bytes]) -> list[float | None]:
-        """``score`` for each member."""
+        """Return the score of each member, or None for a missing member."""
         codes = self._scores.values_of(members)
         scores = iter(_decode_scores([*filter(None, codes)]))
         return [None if code is None else next(scores) for code in codes]
@@ -138,7 +142,10 @@ class SortedSet:
         self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
 
     def bulk_load(self, keys: Keyspace, slices: Iterable[Sequence[ScoredMember]]) -> None:
-        """Like ``fill`` for a new sorted set. Raises OutOfMemoryError before any change."""
+        """Fill a new sorted set from batches of distinct members, in bounded memory.
+
+        If the result does not fit, raise OutOfMemoryError before anything is changed.
+        """
         by_member, by_score = ExternalSort(), ExternalSort()
         for part in slices:
             names, codes = [name for name, _ in part], _encode_scores([s for _, s in part])
@@ -165,7 +172,7 @@ class SortedSet:
         return _decode_order_names(self._order.names_between(start, stop))
 
     def columns(self, start: int, stop: int) -> tuple[list[bytes], list[float]]:
-        """Like ``slice``, as a list of the members and one of their scores."""
+        """Return the members with ranks in [start, stop) and their scores, as two parallel lists."""
         names = self._order.names_between(start, stop)
         return [*map(_member_of, names)], [*_decode_scores([*map(_code_of, names)])]
 
@@ -174,7 +181,7 @@ class SortedSet:
         return [*map(_member_of, self._order.names_between(start, stop))]
 
     def iter_slice(self, start: int, stop: int) -> Iterator[ScoredMember]:
-        """Like ``slice`` for valid ranks, without holding all members."""
+        """Like ``slice``, but decode one block at a time. The ranks must be in range."""
         names = self._order.iter_names_between(start, stop)
         return ((name[_SCORE_BYTES:], _decode_score(name[:_SCORE_BYTES])) for name in names)
 
@@ -184,7 +191,8 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        # A few are removed one by one, which can take block ids. The state hash covers those.
+        # A set of only a few members must not take this shortcut. Removing them one by one can
+        # allocate block ids, which are part of the state hash, so all versions must do it alike.
         if start <= 0 and stop >= len(self) > FEW_NAMES_MAX:
             self._scores.clear()
             self._order.clear()
@@ -192,7 +200,7 @@ class SortedSet:
             self._remove_range(start, stop)
 
     def pop_first(self) -> ScoredMember:
-        """Remove and return the member with the lowest rank. There has to be one."""
+        """Remove and return the member with the lowest rank. The set must not be empty."""
         name = self._order.first_name()
         member = name[_SCORE_BYTES:]
         self._scores.pop(member)
@@ -205,7 +213,7 @@ class SortedSet:
 
     def _remove_range(self, start: int, stop: int) -> list[bytes]:
         names = self._order.names_between(start, stop)
-        if len(names) == 1:  # as ZPOPMAX does: this takes a third less time
+        if len(names) == 1:  # the common case for ZPOPMAX, and a third faster this way
             self._scores.remove(names[0][_SCORE_BYTES:])
             self._order.remove(names[0])
         else:
@@ -214,17 +222,18 @@ class SortedSet:
         return names
 
     def count_below(self, score: float, *, or_equal: bool = False) -> int:
-        """How many members have a lower score, or at most this one: the rank where others begin."""
+        """Return how many members have a score below ``score``, or equal to it if ``or_equal``."""
         code = int.from_bytes(_encode_score(score)) + or_equal
         return self._order.rank(code.to_bytes(_SCORE_BYTES))
 
     def count_before(self, name: bytes, *, or_equal: bool = False) -> int:
-        """Like ``count_below``, by name instead of by score.
+        """Return how many members sort before ``name``, or are equal to it if ``or_equal``.
 
-        The names must rise with the ranks, as they do when all members have the same score.
+        This assumes that the members' rank order is also their name order, as it is when all have
+        the same score.
         """
         if or_equal:
-            name += b"\0"  # the next one in the order of names
+            name += b"\0"  # the smallest name that sorts after it
         if not len(self):
             return 0
 
@@ -239,7 +248,10 @@ class SortedSet:
     # ---- Scanning ----
 
     def scan(self, position: int, count: int) -> tuple[list[ScoredMember], int]:
-        """See ``BlockMap.scan``. As in Redis, a small sorted set comes in its order."""
+        """Do one step of a scan, like ``BlockMap.scan``.
+
+        As in Redis, a small sorted set is returned whole, in score order.
+        """
         if self._scores.is_inline:
             return self.slice(0, len(self)), 0
         pairs, position = self._scores.scan(position, count)
@@ -304,10 +316,10 @@ def order_key(member: bytes, score: float) -> bytes:
 
 
 def _encode_score(score: float) -> bytes:
-    """Eight bytes that are in the order of the scores.
+    """Encode a score as eight bytes that sort like the numbers.
 
-    Those of positive doubles are, except for the bit of the sign. Those of negative ones are in the
-    reverse order.
+    The big-endian bytes of positive doubles already sort correctly, and setting the sign bit puts
+    them above the negative ones. Negative doubles sort in reverse, so all their bits are flipped.
     """
     assert score == score, "NaN has no place in an order"
     score += 0.0  # -0.0 becomes 0.0

@@ -1,7 +1,8 @@
 """Deterministic sine, cosine and arcsine: the same bits on every machine.
 
-C libraries differ in the last bit, and the effect of a log entry must not. IEEE 754 fixes the
-results of addition, multiplication, division and square root, so these functions use nothing else.
+C libraries differ in the last bit, but a log entry must have the same effect on every node. IEEE
+754 fixes the results of addition, multiplication, division and square root, so these functions use
+nothing else.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from math import factorial, pi, sqrt
 from typing import Final
 
 _RIGHT_ANGLE: Final = pi / 2
-_SERIES_ANGLE_MAX: Final = pi / 4  # up to which the series below are exact
-_RIGHT_ANGLE_REST: Final = 6.123233995736766e-17  # what a double can't hold of it
-# Taylor's series. The result is most exact if the largest number is added last.
+_SERIES_ANGLE_MAX: Final = pi / 4  # the series below are accurate up to this angle
+_RIGHT_ANGLE_REST: Final = 6.123233995736766e-17  # the rounding error of ``pi / 2`` as a double
+# The coefficients of the Taylor series. They are summed from the smallest term to the largest,
+# which gives the least rounding error.
 _S3, _S5, _S7, _S9, _S11, _S13, _S15, _S17 = (
     (1 - n % 2 * 2) / factorial(2 * n + 1) for n in range(1, 9)
 )
@@ -26,7 +28,10 @@ def cosine(angle: float) -> float:
 
 
 def sine(angle: float, quadrants: int = 0) -> float:
-    """The sine of ``angle`` plus ``quadrants`` right angles. The angle is a few turns at most."""
+    """Return the sine of ``angle`` plus ``quadrants`` right angles.
+
+    The result is accurate only for angles of at most a few full circles.
+    """
     if not -_SERIES_ANGLE_MAX < angle < _SERIES_ANGLE_MAX:
         count = round(angle / _RIGHT_ANGLE)
         angle = angle - count * _RIGHT_ANGLE - count * _RIGHT_ANGLE_REST
@@ -42,7 +47,7 @@ def sine(angle: float, quadrants: int = 0) -> float:
 
 
 def arcsine(number: float) -> float:
-    """For numbers from 0 to 1."""
+    """Return the arcsine of a number from 0 to 1."""
     if number > 0.5:
         return _RIGHT_ANGLE - 2 * arcsine(sqrt((1 - number) / 2))
     square, factor = number * number, 1.0
