@@ -1,24 +1,27 @@
-"""The consumer groups of a stream, stored as rows of one ``BlockMap``.
+"""The consumer groups of a stream, stored in one ``BlockMap``.
 
-    g, name of a group              its number, the last id that it was given, how many it has read
-    c, group, name of a consumer    its number, when it was seen
-    n, number                       the name of the group or the consumer
-    p, group, id                    a pending entry: its consumer, when and how often it was delivered
-    o, consumer, id                 the same entry, among those of its consumer
-    t, group, time, sequence        the id of the same entry, in the order of deliveries
+Here a *row* is an element of that map. Its name begins with a letter for its kind:
+
+    name                        value
+    g, group name               group number, last delivered id, entries read
+    c, group, consumer name     consumer number, when it was last seen
+    n, number                   the name of the group or consumer with that number
+    p, group, id                a pending entry: its consumer, delivery time and delivery count
+    o, consumer, id             nothing: an index of each consumer's pending entries
+    t, group, time, sequence    the id of a pending entry: an index by delivery time
 
 The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A
-group gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its
-``g`` row also has the last sequence number, and each ``p`` row its own. An entry that XNACK has
-released belongs to NO_CONSUMER, and was delivered at time 0.
+group gets the index with its first CLAIM or XNACK, so other groups do not pay for it. From then on
+each delivery gets a sequence number, which is added to its ``p`` row, and the ``g`` row stores the
+latest one. An entry that XNACK has released belongs to NO_CONSUMER, and has the delivery time 0.
 
-Groups and consumers have numbers, because a million pending entries may refer to them. All counts
-follow from ranks, so no counters are stored. ``kvstore/data/stream/group_commands.py`` has the
-commands.
+Rows refer to groups and consumers by number rather than by name, because there may be a million
+pending entries. All counts follow from ranks in the map, so no counters are stored.
+``kvstore/data/stream/group_commands.py`` has the commands.
 
-Commands use Unix time, as Redis does. The rows store cluster time, so that setting a clock makes
-nobody idle. Each row shows which of the two it has: below level 7 all have Unix time, and keep it
-until the consumer or the entry gets a new time.
+Commands use Unix time, as Redis does. The rows store cluster time, so that setting the system clock
+does not change idle times. Below cluster level 7 they store Unix time instead, and such a row keeps
+it until its time is next updated. The size of the stored number tells which kind it is.
 """
 
 from __future__ import annotations
@@ -43,8 +46,8 @@ _IDLE_ROW: Final = b"t"
 
 NO_CONSUMER: Final = 0  # the numbers of consumers begin at 1
 
-# In a row, this number is the beginning of cluster time. Smaller times are Unix time, which RESTORE sets
-# to any number of 64 bits.
+# A cluster time is stored with this offset added. That distinguishes it from a stored Unix time,
+# which RESTORE can set to any 64-bit number.
 _CLUSTER_TIME_BASE: Final = 2**65
 _TIME_MAX: Final = 2**64 - 1
 
@@ -54,14 +57,14 @@ class Consumer(NamedTuple):
 
     name: bytes
     number: int
-    seen_ms: int  # Unix time, as in ``PendingEntry``
+    seen_ms: int  # Unix time
 
 
 class PendingEntry(NamedTuple):
     """An entry of the pending entries list (PEL): delivered, but not acknowledged."""
 
     id: int
-    consumer: int  # its number
+    consumer: int  # the consumer's number
     delivered_ms: int
     deliveries: int
 
@@ -74,9 +77,11 @@ class ConsumerGroup:
     context: ExecutionContext
     name: bytes
     number: int
-    last_id: int  # that was delivered
-    read_count: int | None  # of entries from the first there ever was to ``last_id``; None: unknown
-    sequence: int | None = None  # of the last delivery; None: the group has no idle index
+    last_id: int  # the id of the last delivered entry
+    # Redis' entries-read: how many entries were ever added up to ``last_id``. None if unknown.
+    read_count: int | None
+    # The sequence number of the last delivery, or None if the group has no idle index.
+    sequence: int | None = None
 
     def save(self) -> None:
         """Store ``last_id``, ``read_count`` and ``sequence``."""
@@ -135,7 +140,8 @@ class ConsumerGroup:
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; returns their count."""
         count = self.pending_count_of(consumer.number)
-        # Deleting ranges yields a different block layout than older versions', so it needs a level.
+        # Deleting whole ranges is faster, but leaves a different block layout than older versions
+        # do. So it is used only from the cluster level on at which all members do it.
         if self.context.level < STREAM_CLAIMS_LEVEL:
             self.acknowledge([pending.id for pending in self.pending_of(consumer.number)])
         elif count == self.pending_count:
@@ -187,7 +193,7 @@ class ConsumerGroup:
         return _count_rows(self.rows, _PENDING_ROW, self.number)
 
     def pending_id_range(self) -> tuple[int, int]:
-        """The first and the last id that is pending. There has to be one."""
+        """Return the lowest and the highest pending id. At least one entry must be pending."""
         start, stop = map(self.rows.rank, _row_range(_PENDING_ROW, self.number))
         names = [name for name, _ in self.rows.at_ranks((start, stop - 1))]
         first, last = (
@@ -217,7 +223,11 @@ class ConsumerGroup:
         return PendingEntry(number, consumer, self._unix_ms(time), deliveries)
 
     def deliver(self, delivered: Sequence[PendingEntry], former: Sequence[PendingEntry]) -> None:
-        """Store ``delivered`` as pending. ``former`` has those that were pending already."""
+        """Store the entries in ``delivered`` as pending.
+
+        ``former`` has the previous state of those that were already pending, so that they can be
+        removed from their previous consumers.
+        """
         if former:
             owners = {pending.id: pending.consumer for pending in delivered}
             moved = [old for old in former if owners.get(old.id, old.consumer) != old.consumer]
@@ -243,8 +253,11 @@ class ConsumerGroup:
         self.save()
 
     def deliver_new(self, entry_ids: Sequence[int], consumer: int, now_ms: int) -> None:
-        """Store entries as delivered for the first time. After XGROUP SETID some may be pending."""
-        if len(entry_ids) == 1 and self.sequence is None:  # a worker takes one job at a time
+        """Store entries as pending, with a delivery count of 1.
+
+        Some may already be pending, if XGROUP SETID has moved the group back.
+        """
+        if len(entry_ids) == 1 and self.sequence is None:  # the common case: one job at a time
             name, owner = pack_id(entry_ids[0]), pack_int(consumer)
             row = _PENDING_ROW + pack_int(self.number) + name
             if self.rows.get(row) is None:
@@ -257,7 +270,7 @@ class ConsumerGroup:
     def acknowledge(self, entry_ids: Sequence[int]) -> int:
         """Remove entries from the PEL; returns how many were pending."""
         prefix = _PENDING_ROW + pack_int(self.number)
-        if len(entry_ids) == 1:  # as most often
+        if len(entry_ids) == 1:  # the common case
             name = pack_id(entry_ids[0])
             if (value := self.rows.pop(prefix + name)) is None:
                 return 0
@@ -281,7 +294,7 @@ class ConsumerGroup:
     # ---- The idle index ------------------------------------------------------------------------
 
     def build_idle_index(self) -> bool:
-        """Give the group its idle index. Returns False if it has one already."""
+        """Build the index of pending entries by delivery time. Return False if it already exists."""
         if self.sequence is not None:
             return False
         self.sequence = 0
@@ -289,7 +302,7 @@ class ConsumerGroup:
         return True
 
     def by_idle_time(self) -> Iterator[tuple[int, int]]:
-        """The id and delivery time of each entry in the idle index, the longest idle first."""
+        """Yield (id, delivery time) for each entry in the idle index, the longest idle first."""
         for row, name in self.rows.pairs(*_row_range(_IDLE_ROW, self.number)):
             _, time, _ = unpack_ints(row[len(_IDLE_ROW) :])
             yield unpack_id(name), self._unix_ms(time)
@@ -302,7 +315,7 @@ class ConsumerGroup:
         self.rows.remove_all([*map(self._idle_index_row_key, values)])
 
     def _idle_index_row_key(self, value: bytes) -> bytes:
-        """The name of the ``t`` row for the value of a ``p`` row."""
+        """Return the name of a pending entry's row in the idle index, given its ``p`` row's value."""
         _, time, _, *sequence = unpack_ints(value)
         return _IDLE_ROW + b"".join(map(pack_int, (self.number, time, *sequence)))
 
@@ -320,7 +333,7 @@ class ConsumerGroup:
 
 
 def _first_int(value: bytes) -> bytes:
-    """The encoded number that a row's value begins with: its length, and as many bytes."""
+    """Return the first packed integer in ``value``, still encoded: a length byte and its bytes."""
     return value[: 1 + value[0]]
 
 
@@ -357,7 +370,7 @@ def _decode_group(stream: Stream, name: bytes, value: bytes) -> ConsumerGroup:
     return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, sequence)
 
 
-@lru_cache(maxsize=100)  # only a delivery changes the row
+@lru_cache(maxsize=100)  # the row rarely changes except by a delivery
 def _decode_group_row(value: bytes) -> tuple[int, int, int | None, int | None]:
     number, time, sequence, count, *index = unpack_ints(value)
     last_id = first_id_at(time) | sequence
@@ -377,9 +390,10 @@ def _allocate_group_or_consumer_id(rows: BlockMap, name: bytes) -> int:
 
 
 class EntriesReadEstimator:
-    """Computes a group's entries-read and lag, as far as Redis could know them.
+    """Computes a group's entries-read and lag, in the cases in which Redis can.
 
-    XDEL leaves gaps in the numbers of entries, and only the last gap is remembered.
+    XDEL leaves gaps in a stream, and only the highest deleted id is remembered. So the counts are
+    unknown if a gap may lie in the range to be counted.
     """
 
     def __init__(self, stream: Stream) -> None:
@@ -390,7 +404,7 @@ class EntriesReadEstimator:
         self._gap_id = stream.last_deleted_id if has_gap else 0
 
     def _entries_up_to(self, number: int) -> int | None:
-        """How many entries were ever added up to this id; None: unknown."""
+        """Return how many entries were ever added up to the id ``number``, or None if unknown."""
         if not self._added:
             return 0
         last_id = self._stream.last_id
@@ -407,10 +421,12 @@ class EntriesReadEstimator:
         return 0 < self._gap_id >= group.last_id
 
     def advance(self, group: ConsumerGroup, number: int) -> None:
-        """Advance the group past the next entry."""
+        """Advance the group's last id and entries-read past its next entry, with the id ``number``."""
         if self._stream.context.level >= REDIS_8_8_LEVEL:
             may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
-        else:  # as in Redis 7.0, which overlooks what was trimmed or deleted before this entry
+        else:
+            # Older members count like Redis 7.0, which overlooks entries that were trimmed or
+            # deleted before this one.
             may_skip = number <= self._gap_id
         if group.read_count is not None and not may_skip:
             group.read_count += 1
@@ -432,12 +448,12 @@ class EntriesReadEstimator:
 
 
 def _row_kind_upper_bound(kind: bytes) -> bytes:
-    """Where the rows of this kind end."""
+    """Return a name that sorts just after all rows that begin with the letter ``kind``."""
     return bytes((kind[0] + 1,))
 
 
 def _row_range(kind: bytes, number: int) -> tuple[bytes, bytes]:
-    """Where the rows of a group or consumer begin and end."""
+    """Return the half-open range of names of one group's or consumer's rows of this kind."""
     return kind + pack_int(number), kind + pack_int(number + 1)
 
 

@@ -28,12 +28,12 @@ commands: Final = CommandGroup("stream", level=STREAM_CLAIMS_LEVEL)
 
 # ---- Deleting ----------------------------------------------------------------------------------
 
-# What XDELEX and XACKDEL answer for each id.
+# The reply codes of XDELEX and XACKDEL for each id.
 _MISSING: Final = -1
 _DELETED: Final = 1
 _REFERENCED: Final = 2
 
-DeleteArgs = tuple[bytes, list[int]]  # one of POLICIES, and the ids
+DeleteArgs = tuple[bytes, list[int]]  # one of DELETE_POLICIES, and the entry ids
 
 
 def parse_xdelex(argv: Argv) -> DeleteArgs:
@@ -70,7 +70,10 @@ def _parse_deletion(argv: Argv, at: int) -> DeleteArgs:
 
 
 def _parse_ids_clause(argv: Argv, at: int, not_positive: str, too_few: str) -> Argv:
-    """The ids of the ``IDS numids id ...`` at this index. Raises BadRequestError with one of the texts."""
+    """Return the ids of the clause ``IDS numids id ...`` that begins at index ``at``.
+
+    Raises BadRequestError, with ``not_positive`` or ``too_few`` as its message.
+    """
     count = parse_canonical_int(argv[at + 1])
     if count is None or count < 1:
         raise BadRequestError(not_positive)
@@ -117,7 +120,10 @@ def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Rep
 def _delete_entries(
     stream: Stream, policy: bytes, entry_ids: Sequence[int], *, is_changed: bool
 ) -> tuple[set[int], list[int]]:
-    """Delete entries and save the stream. Returns the ids that ACKED has kept, and those deleted."""
+    """Delete entries under a policy. Return the ids that ACKED kept, and the ids deleted.
+
+    The stream is saved if this changes it, or if the caller already has (``is_changed``).
+    """
     kept = GroupReferences(stream).referenced_among(entry_ids) if policy == b"ACKED" else set()
     if policy == b"DELREF" and GroupReferences(stream).remove(entry_ids):
         is_changed = True
@@ -130,7 +136,11 @@ def _delete_entries(
 def _deletion_reply_codes(
     entry_ids: Sequence[int], first: dict[int, int], kept: Collection[int] = ()
 ) -> Reply:
-    """The result for each id. A result in ``first`` applies only to an id's first occurrence."""
+    """Return the reply code for each id of XDELEX or XACKDEL.
+
+    An id in ``kept`` is still referenced. Any other id gets its code from ``first`` at its first
+    occurrence, and otherwise counts as missing.
+    """
     return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in entry_ids]
 
 
@@ -147,7 +157,7 @@ class NackOptions:
     is_forced: bool = False
 
     def new_delivery_count(self, deliveries: int) -> int:
-        """The delivery count that a released entry gets."""
+        """Return the delivery count of an entry after XNACK, given its count before."""
         if self.deliveries is not None:
             return self.deliveries
         if self.mode == b"FATAL":

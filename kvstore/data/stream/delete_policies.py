@@ -1,8 +1,8 @@
 """The policies for deleting stream entries that consumer groups still refer to.
 
-A group refers to an entry that is pending there, or that it has not read yet. The policies are
-Redis': KEEPREF deletes the entry and leaves it pending, DELREF removes it from all groups too, and
-ACKED deletes it only if no group refers to it.
+A group refers to an entry if the entry is pending in that group, or if the group has not read it
+yet. The policies are those of Redis. KEEPREF deletes the entry and leaves it pending. DELREF also
+removes it from all groups. ACKED deletes it only if no group refers to it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from kvstore.data.stream.ids import ID_MAX
 from kvstore.data.stream.stream_state import Stream
 
 DELETE_POLICIES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
-_LOOKUPS_MAX: Final = 1024  # entries that are looked up together
+_LOOKUPS_MAX: Final = 1024  # the most entries that are looked up in one batch
 
 
 class GroupReferences:
-    """The references of all groups of a stream, while a command works on it."""
+    """Finds and removes the references of a stream's consumer groups to its entries."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

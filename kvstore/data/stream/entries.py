@@ -1,10 +1,10 @@
 """The entries of a stream, in blocks.
 
-    FF id FE layout FE value FE value ...           stands in a block, in the order of ids
+    FF id FE layout FE value FE value ...           one entry; a block is sorted by id
 
-Most entries have the same field names as others. So a stream stores a few *layouts*, lists of field
-names, and an entry refers to one. Any other entry has an empty layout, and alternates names and
-values.
+Most entries of a stream have the same field names. So a stream stores a few lists of field names,
+called *layouts*, and an entry stores only the number of its layout and its values. If there is no
+room for another layout, the entry's layout is empty, and it stores alternating names and values.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.data.engine.blocks import ELEMENT_MARK, SINGLE_READ_COST, Blocks
 from kvstore.data.engine.collection import ESCAPE, escape, unescape
 from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
 
-StreamEntry = tuple[int, list[bytes]]  # its id; alternating names and values
+StreamEntry = tuple[int, list[bytes]]  # an id, and alternating field names and values
 
 
 class StreamEntries(BlockMap):
@@ -34,11 +34,15 @@ class StreamEntries(BlockMap):
 
     def __init__(self, blocks: Blocks, part: bytes = b"", layouts: bytes = b"") -> None:
         super().__init__(blocks, part)
-        self.layouts = layouts  # to keep beside ``part``
-        self._last_id = 0  # of the last entry, once it is known, while there are any
+        # The lists of field names that entries share. The caller stores them in the stream's
+        # header.
+        self.layouts = layouts
+        # A cache of the last entry's id; 0 if it is not known. It is invalid if there are no
+        # entries.
+        self._last_id = 0
 
     def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
-        """Add an entry. Its id is higher than all others."""
+        """Add an entry, whose id must be higher than all others."""
         if not self.part:
             self.layouts = b""
         layout, self.layouts = _intern_layout(self.layouts, tuple(fields[::2]))
@@ -76,11 +80,13 @@ class StreamEntries(BlockMap):
     def between(
         self, first: int, last: int, count: int | None = None, *, latest_first: bool = False
     ) -> Iterator[StreamEntry]:
-        """The entries with ids in [first, last]. Do not change the stream while iterating.
+        """Yield the entries with ids in [first, last]. Do not change the stream while iterating.
 
-        It stops after a positive ``count``: to close a generator costs as much as two entries.
+        If ``count`` is positive, stop after that many. That is cheaper than abandoning the
+        generator, because closing one costs as much as reading two entries.
         """
-        # No id is a prefix of another, so whole elements compare as their ids do.
+        # Each element begins with its id, and no packed id is a prefix of another. So the elements
+        # can be bisected without being parsed.
         start = escape(pack_id(first))
         stop = ELEMENT_MARK if last == ID_MAX else escape(pack_id(last)) + ELEMENT_MARK
         first_at, last_at = self._block_index(start), self._block_index(stop)
@@ -88,7 +94,8 @@ class StreamEntries(BlockMap):
         layouts = _decode_layouts(self.layouts)
         for at in reversed(indexes) if latest_first else indexes:
             block = self._block(at)
-            if len(block) > BLOCK_BYTES_MAX:  # an entry may have any number of fields
+            # An oversized block holds an entry that may have very many fields, so charge for those.
+            if len(block) > BLOCK_BYTES_MAX:
                 self._blocks.charge_read(block.count(VALUE_MARK) // 2)
             elements = block.split(ELEMENT_MARK)
             self._blocks.charge_read(SINGLE_READ_COST // 2 * (len(elements) - 1))
@@ -126,17 +133,17 @@ class StreamEntries(BlockMap):
 
     @property
     def has_large_entries(self) -> bool:
-        """Whether the first entry has a block of its own."""
+        """Whether the first block is oversized, which means that the first entry fills it alone."""
         directory = self._directory
         return directory is not None and len(self._blocks.read(directory, 0)) > BLOCK_BYTES_MAX
 
     def _sorted_elements(self, block: bytes) -> list[bytes]:
-        return block.split(ELEMENT_MARK)[1:]  # they have come in order
+        return block.split(ELEMENT_MARK)[1:]  # entries are appended in order, so no sort is needed
 
 
 @lru_cache(maxsize=100)
 def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
-    """For each layout, the fields of an entry whose values are all empty."""
+    """Decode each layout into a template for an entry: [name, b"", name, b"", ...]."""
     return [
         [text for name in layout.split(VALUE_MARK) for text in (unescape(name), b"")]
         for layout in layouts.split(ELEMENT_MARK)[1:]
@@ -144,9 +151,10 @@ def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
 
 
 def _intern_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """Find or add the layout for these names. Returns its one-byte number, and all layouts.
+    """Find or add the layout (a shared list of field names) for these names.
 
-    The number is empty if the layout does not fit.
+    Return its number as one byte, and the updated ``layouts``. The number is b"" if there is no
+    room for a new layout.
     """
     if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
         return b"", layouts

@@ -59,14 +59,14 @@ class NoGroupError(BadRequestError):
 
 
 def no_group_error(argv: Argv) -> NoGroupError:
-    """The error for an XGROUP or XINFO that names a group which the stream does not have."""
+    """Return the error for an XGROUP or XINFO whose consumer group does not exist."""
     return NoGroupError(
         f"No such consumer group '{printable(argv[3])}' for key name '{printable(argv[2])}'"
     )
 
 
 class GroupExistsError(BadRequestError):
-    """There is a consumer group with this name."""
+    """A consumer group with this name already exists."""
 
     resp_code = "BUSYGROUP"
 
@@ -77,7 +77,7 @@ class GroupExistsError(BadRequestError):
 def open_group(
     keys: Keyspace, key: bytes, name: bytes, where: str = ""
 ) -> tuple[Stream, ConsumerGroup]:
-    """A stream and its group. Raises WrongTypeError and NoGroupError."""
+    """Return the stream at a key and its group ``name``. Raises WrongTypeError or NoGroupError."""
     stream = open_stream(keys, key)
     group = find_group(stream, name)
     if group is None:
@@ -118,13 +118,13 @@ class XgroupOptions:
     """The subcommand of XGROUP, and the options of CREATE and SETID."""
 
     subcommand: bytes
-    last_id: int | None = None  # None: that of the stream
+    last_id: int | None = None  # None stands for $, the stream's last id
     read_count: int | None = None
     makes_stream: bool = False
 
 
 def parse_xgroup(argv: Argv) -> XgroupOptions:
-    """Raises BadRequestError."""
+    """Parse the subcommand and the options of XGROUP. Raises BadRequestError."""
     options = XgroupOptions(parse_subcommand(argv, _XGROUP_SUBCOMMANDS.arities))
     if options.subcommand not in {b"CREATE", b"SETID"}:
         return options
@@ -227,7 +227,10 @@ _XGROUP_HANDLERS: Final[
 
 
 def _touch_consumer(stream: Stream, group: ConsumerGroup, name: bytes) -> tuple[int, str]:
-    """Mark a consumer as seen now. Returns its number, and the keyspace event if it is new."""
+    """Mark a consumer as seen now, and create it if needed.
+
+    Return its number, and the keyspace event to emit, which is "" unless the consumer is new.
+    """
     number, is_new = group.touch_consumer(name, stream.now_ms)
     return number, "xgroup-createconsumer" if is_new else ""
 
@@ -236,7 +239,7 @@ def _touch_consumer(stream: Stream, group: ConsumerGroup, name: bytes) -> tuple[
 
 
 def parse_xreadgroup(argv: Argv) -> XreadOptions:
-    """Raises BadRequestError."""
+    """Parse the options of XREADGROUP, and validate its ids. Raises BadRequestError."""
     options = parse_xread(argv)
     for _, text in options.streams:
         _parse_xreadgroup_start_id(text)
@@ -244,7 +247,7 @@ def parse_xreadgroup(argv: Argv) -> XreadOptions:
 
 
 def _parse_xreadgroup_start_id(text: bytes) -> int:
-    """The id after which a consumer reads its own entries; ID_MAX if it wants new ones."""
+    """Return the id after which XREADGROUP rereads pending entries; ID_MAX for the id ``>``."""
     if text == b"$":
         raise BadRequestError(
             "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of "
@@ -264,9 +267,10 @@ def _parse_xreadgroup_start_id(text: bytes) -> int:
     level_of=cluster_level_for_xreadgroup,
 )
 def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
-    """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for idle ones too.
+    """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for
+    idle ones too.
 
-    It does not wait, as within MULTI.
+    This function never blocks. With BLOCK, the node runs it again when there is data.
     """
     assert options.group is not None
     where = " in XREADGROUP with GROUP option"
@@ -274,7 +278,7 @@ def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     for key, _ in options.streams:
         opened[key] = open_group(keys, key, options.group, where)
     found = MapReply()
-    for key, text in options.streams:  # a key may come again
+    for key, text in options.streams:  # the same key may be named twice
         stream, group = opened[key]
         number = _parse_xreadgroup_start_id(text)
         if number < ID_MAX:
@@ -306,7 +310,10 @@ def _deliver_new(
 def _read_with_claim(
     stream: Stream, group: ConsumerGroup, options: XreadOptions, idle_ms_min: int
 ) -> list[Reply]:
-    """Give idle pending entries to a consumer, then new ones. Each has its idle time and delivery count."""
+    """Run XREADGROUP CLAIM on one stream: deliver idle pending entries, then new entries.
+
+    In the reply, each entry also has its idle time and its previous delivery count.
+    """
     is_indexed_now = group.build_idle_index()
     entries: dict[int, StreamEntry] = {}
     deleted = []
@@ -317,7 +324,8 @@ def _read_with_claim(
             entries[number] = entry
         else:
             deleted.append(number)
-    group.remove_from_idle_index(deleted)  # as in Redis, they stay pending
+    # Entries that were deleted from the stream can't be claimed. As in Redis, they stay pending.
+    group.remove_from_idle_index(deleted)
     pending = {each.id: each for each in group.find_all_pending(entries)}
     former = [pending[number] for number in entries]
     event = ""
@@ -343,7 +351,10 @@ def _read_with_claim(
 
 
 def _next_delivery_count(stream: Stream, pending: PendingEntry) -> int:
-    """The delivery count of an entry that is delivered again. XNACK FATAL has set the highest."""
+    """Return the delivery count of an entry that is delivered again.
+
+    The count stays at INT64_MAX if XNACK FATAL has set it to that.
+    """
     is_highest = pending.deliveries == INT64_MAX and stream.context.level >= STREAM_CLAIMS_LEVEL
     return pending.deliveries + (not is_highest)
 
@@ -351,7 +362,7 @@ def _next_delivery_count(stream: Stream, pending: PendingEntry) -> int:
 def _redeliver_pending(
     stream: Stream, group: ConsumerGroup, options: XreadOptions, after: int
 ) -> list[Reply]:
-    """The pending entries of a consumer, which are delivered once more."""
+    """Deliver a consumer's own pending entries after an id once more, and return the reply."""
     consumer, event = _touch_consumer(stream, group, options.consumer)
     owned = [*islice(group.pending_of(consumer, after + 1), options.count)]
     entries = [(pending, stream.entries.find(pending.id)) for pending in owned]
@@ -441,7 +452,7 @@ def _pending_summary(group: ConsumerGroup) -> list[Reply]:
 
 # ---- Claiming ----------------------------------------------------------------------------------
 
-# XAUTOCLAIM's default COUNT, and how many entries it examines for each that it may claim.
+# XAUTOCLAIM's default COUNT. It examines at most COUNT times the factor below of pending entries.
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
 _AUTOCLAIM_ATTEMPTS_FACTOR: Final = 10
 _COUNT_MAX: Final = INT64_MAX // 16
@@ -454,13 +465,13 @@ class ClaimOptions:
     idle_ms_min: int
     delivered_ms: int | None = None  # TIME
     idle_ms: int | None = None  # IDLE
-    deliveries: int | None = None  # RETRYCOUNT; None: one more than before
+    deliveries: int | None = None  # RETRYCOUNT; None increments the delivery count
     last_id: int = 0
     is_forced: bool = False
     just_ids: bool = False  # JUSTID
 
     def delivery_time_ms(self, now_ms: int) -> int:
-        """When the entries count as delivered."""
+        """Return the delivery time for claimed entries: now, unless IDLE or TIME is given."""
         delivered_ms = self.delivered_ms
         if self.idle_ms is not None:
             delivered_ms = now_ms - self.idle_ms
@@ -491,7 +502,10 @@ def _parse_claim_int(what: str, text: bytes, command: str = "XCLAIM") -> int:
 
 
 def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
-    """Parse the option at ``at`` into ``options``; returns its length. Raises BadRequestError."""
+    """Parse the option at ``at`` into ``options``, and return how many arguments it took.
+
+    Raises BadRequestError.
+    """
     option, values = argv[at].upper(), argv[at + 1 : at + 2]
     if option == b"FORCE":
         options.is_forced = True
@@ -544,7 +558,7 @@ class _Claim:
 
     def __init__(self, stream: Stream, group: ConsumerGroup, options: ClaimOptions) -> None:
         self.is_change = False
-        self.gone: list[int] = []  # entries that the stream has no longer
+        self.gone: list[int] = []  # pending ids whose entries were deleted from the stream
         self._taken: list[tuple[PendingEntry, StreamEntry]] = []
         self._stream, self._group, self._options = stream, group, options
 
@@ -552,7 +566,10 @@ class _Claim:
         return len(self._taken) + len(self.gone)
 
     def add(self, number: int, pending: PendingEntry | None) -> None:
-        """Claim an entry if it is there, and was pending for long enough."""
+        """Claim the entry with the id ``number``, if it exists and has been idle for long enough.
+
+        ``pending`` is None if the entry is not pending. Only FORCE claims such an entry.
+        """
         idle_ms_min, now_ms = self._options.idle_ms_min, self._stream.now_ms
         if pending is None and not self._options.is_forced:
             return
@@ -597,10 +614,7 @@ class _Claim:
 
 
 def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
-    """Where XAUTOCLAIM begins, how many entries it takes at most, and its options.
-
-    Raises BadRequestError.
-    """
+    """Return the start id, the COUNT and the other options of XAUTOCLAIM. Raises BadRequestError."""
     options = ClaimOptions(_parse_claim_int("min-idle-time", argv[4], "XAUTOCLAIM"))
     start, count = parse_start(argv[5]), _AUTOCLAIM_COUNT_DEFAULT
     args = iter(argv[6:])

@@ -1,7 +1,7 @@
-"""The ids of stream entries, such as ``1526919030474-55``: Unix time in milliseconds, and a number.
+"""The ids of stream entries, such as ``1526919030474-55``: Unix time in ms, and a sequence number.
 
-Here an id is one integer, with the time in its upper 64 bits. So ids compare as integers, and the one
-after an id is one more.
+Here an id is one integer, with the time in its upper 64 bits. So ids compare as integers, and the
+successor of an id is ``id + 1``.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from kvstore.errors import BadRequestError
 ID_MAX: Final = 2**128 - 1
 _PART_BITS: Final = 64
 _PART_MAX: Final = 2**_PART_BITS - 1
-# As C's strtoull takes them.
+# Redis parses each half of an id with C's strtoull, which allows leading blanks and a plus sign.
 _PART: Final = re.compile(rb"\s*\+?[0-9]+")
 _TEXT_BYTES_MAX: Final = 127
-_SAFE_BYTES_MAX: Final = 21  # no part of such an id has more than 19 digits, so both fit
-_int_from_bytes: Final = int.from_bytes  # to look it up takes half as long as to call it
+# In an id of up to this length, neither half has more than 19 digits, so both fit into 64 bits.
+_SAFE_BYTES_MAX: Final = 21
+# An alias for speed: looking up ``int.from_bytes`` takes half as long as calling it.
+_int_from_bytes: Final = int.from_bytes
 
 
 def first_id_at(unix_ms: int) -> int:
@@ -44,7 +46,8 @@ def parse_id(text: bytes, missing: int = 0) -> int:
     if len(text) > _TEXT_BYTES_MAX:
         raise _invalid_id()
     time, dash, number = text.partition(b"-")
-    if len(text) <= _SAFE_BYTES_MAX and time.isdigit() and number.isdigit():  # as most are
+    # The common case: two plain numbers that can't overflow.
+    if len(text) <= _SAFE_BYTES_MAX and time.isdigit() and number.isdigit():
         return int(time) << _PART_BITS | int(number)
     return (_parse_part(time) << _PART_BITS) + (_parse_part(number) if dash else missing)
 
@@ -67,12 +70,12 @@ def _invalid_id() -> BadRequestError:
 
 
 def parse_range(start: bytes, end: bytes) -> tuple[int, int]:
-    """The lowest and the highest id from ``start`` to ``end``, such as ``-`` and ``(5-0``."""
+    """Return the inclusive bounds of a range whose ends are given like ``-`` or ``(5-0``."""
     return parse_start(start), _parse_end(end)
 
 
 def parse_start(text: bytes) -> int:
-    """The lowest id of a range. Raises BadRequestError."""
+    """Return the lowest id that a range with this start includes. Raises BadRequestError."""
     number, is_exclusive = _parse_bound(text, 0)
     if is_exclusive and number == ID_MAX:
         raise BadRequestError("invalid start ID for the interval")
@@ -106,7 +109,7 @@ def unpack_id(name: bytes) -> int:
     return _int_from_bytes(name[1:end]) << _PART_BITS | _int_from_bytes(name[end + 1 :])
 
 
-@lru_cache(maxsize=1000)  # most rows of a command have a group, a consumer and a time in common
+@lru_cache(maxsize=1000)  # a command packs the same group, consumer and time repeatedly
 def pack_int(number: int) -> bytes:
     """Encode a non-negative integer as a length byte and its big-endian bytes."""
     length = (number.bit_length() + 7) // 8

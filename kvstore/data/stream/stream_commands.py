@@ -35,10 +35,10 @@ from kvstore.version import BLOCKS_LEVEL, STREAM_CLAIMS_LEVEL
 
 commands: Final = CommandGroup("stream", level=6)
 
-# Approximate trimming removes NODE_ENTRIES at a time, and at most this many entries.
+# Without LIMIT, an approximate trim removes at most this many entries, as in Redis.
 _TRIMMED_MAX: Final = 100 * NODE_ENTRIES
 
-# The limits of each cache of XREAD and XREADGROUP requests, which takes under 1 MiB.
+# Parsed XREAD and XREADGROUP requests are cached. These limits keep each cache under 1 MiB.
 _CACHED_REQUESTS_MAX: Final = 256
 _CACHED_ARGS_MAX: Final = 20
 _CACHED_BYTES_MAX: Final = 500
@@ -57,11 +57,11 @@ def entries_reply(entries: Iterable[StreamEntry]) -> list[Reply]:
 class TrimOptions:
     """The trimming options of XADD and XTRIM."""
 
-    count_max: int | None = None  # MAXLEN: all but so many
-    first_id: int | None = None  # MINID: all before this one
+    count_max: int | None = None  # MAXLEN: how many entries to keep
+    first_id: int | None = None  # MINID: the lowest id to keep
     is_approximate: bool = False
-    limit: int | None = None  # how many entries go at most; 0: all
-    policy: bytes | None = None  # one of POLICIES
+    limit: int | None = None  # LIMIT: the most entries to remove; 0 means no limit
+    policy: bytes | None = None  # one of DELETE_POLICIES
 
     @property
     def is_given(self) -> bool:
@@ -69,14 +69,14 @@ class TrimOptions:
 
     @property
     def max_entries_to_examine(self) -> int | None:
-        """How many entries one command may examine, and so remove; None: all."""
+        """The most entries that one command may examine, and so remove. None means no limit."""
         if not self.is_approximate:
             return None
         return _TRIMMED_MAX if self.limit is None else self.limit or None
 
     @property
     def level(self) -> int:
-        """The level at which all members know these options."""
+        """The cluster level from which all members support these options."""
         return BLOCKS_LEVEL if self.policy is None else STREAM_CLAIMS_LEVEL
 
 
@@ -93,9 +93,12 @@ _WITHOUT_OPTIONS: Final = XaddOptions(TrimOptions())
 _MAXLEN: Final = frozenset((b"MAXLEN", b"maxlen"))
 
 
-@lru_cache(maxsize=64)  # an application has few such lengths
+@lru_cache(maxsize=64)  # applications use few distinct lengths
 def _approximate_maxlen_options(threshold: bytes) -> XaddOptions:
-    """The options ``MAXLEN ~ threshold``, which callers must not change. Raises BadRequestError."""
+    """Return the options for ``MAXLEN ~ threshold``. Raises BadRequestError.
+
+    The result is cached and shared, so callers must not change it.
+    """
     trimming = TrimOptions()
     return XaddOptions(
         trimming, id_at=2 + _parse_trimming((b"MAXLEN", b"~", threshold), 0, trimming)
@@ -103,8 +106,8 @@ def _approximate_maxlen_options(threshold: bytes) -> XaddOptions:
 
 
 def parse_xadd(argv: Argv) -> XaddOptions:
-    """Raises BadRequestError."""
-    if argv[2] == b"*" and len(argv) % 2 and len(argv) > 4:  # as most often
+    """Parse the options of XADD, and validate its id. Raises BadRequestError."""
+    if argv[2] == b"*" and len(argv) % 2 and len(argv) > 4:  # the common case: no options
         return _WITHOUT_OPTIONS
     is_capped = len(argv) > 7 and argv[3] == b"~" and argv[5] == b"*" and argv[2] in _MAXLEN
     if is_capped and len(argv) % 2 == 0:
@@ -130,7 +133,7 @@ def parse_xadd(argv: Argv) -> XaddOptions:
 
 
 def _parse_new_id(text: bytes) -> tuple[int, bool]:
-    """An id, and whether only its time is given: ``5-*``."""
+    """Parse XADD's id. Also return whether its sequence number is left open, as in ``5-*``."""
     has_auto_sequence = text.endswith(b"-*") and text.count(b"-") == 1
     return parse_id(text[:-2] if has_auto_sequence else text), has_auto_sequence
 
@@ -158,7 +161,7 @@ def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
 
 
 def _new_id(stream: Stream, text: bytes) -> int:
-    """Raises BadRequestError if the id would not be the highest one."""
+    """Return the id for a new entry. Raises BadRequestError unless it exceeds the last id."""
     last_id = stream.last_id
     if last_id == ID_MAX:
         raise BadRequestError(
@@ -180,7 +183,10 @@ def _new_id(stream: Stream, text: bytes) -> int:
 
 
 def _parse_trimming(argv: Argv, at: int, trimming: TrimOptions) -> int:
-    """Parse a trim option at ``at``; returns its length, or 0. Raises BadRequestError."""
+    """Parse a trim option at ``at`` into ``trimming``, and return how many arguments it took.
+
+    Return 0 if there is no trim option at that index. Raises BadRequestError.
+    """
     option = argv[at].upper()
     if option in DELETE_POLICIES and trimming.policy is None:
         trimming.policy = option
@@ -258,7 +264,10 @@ def _trim_with_policy(stream: Stream, trimming: TrimOptions, count: int) -> list
 
 
 def _round_trim_to_radix_nodes(stream: Stream, count: int) -> int:
-    """Round an approximate trim down to whole nodes, so that most commands trim nothing."""
+    """Round the count of an approximate trim (``~``) down, as Redis does to whole radix tree nodes.
+
+    Entries then go in batches of NODE_ENTRIES, and most commands trim nothing.
+    """
     entries = stream.entries
     if count == len(entries) or entries.has_large_entries:
         return count
@@ -267,8 +276,8 @@ def _round_trim_to_radix_nodes(stream: Stream, count: int) -> int:
 
 
 def parse_xtrim(argv: Argv) -> TrimOptions:
-    """Raises BadRequestError."""
-    if len(argv) == 5 and argv[3] == b"~" and argv[2] in _MAXLEN:  # as most often
+    """Parse the options of XTRIM. Raises BadRequestError."""
+    if len(argv) == 5 and argv[3] == b"~" and argv[2] in _MAXLEN:  # the common case
         return _approximate_maxlen_options(argv[4]).trimming
     trimming = TrimOptions()
     at = 2
@@ -347,7 +356,7 @@ def xrange(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def _reply_chunks(entries: Iterator[StreamEntry], count_max: int) -> Iterator[Reply]:
-    """The entries in reply chunks. The last chunk may be empty."""
+    """Yield the entries as reply chunks of ``count_max`` each. The last chunk may be empty."""
     while len(group := entries_reply(islice(entries, count_max))) == count_max:
         yield group
     yield group
@@ -362,7 +371,7 @@ class XreadOptions:
     consumer: bytes = b""
     no_ack: bool = False  # NOACK
     wait_ms: int | None = None
-    claim_ms: int | None = None  # CLAIM: pending entries that are this idle come first
+    claim_ms: int | None = None  # CLAIM: first deliver pending entries idle for this long
     streams: Sequence[tuple[bytes, bytes]] = ()
 
 
@@ -372,9 +381,10 @@ def _iter_xread_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
 
 
 def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
-    """Cache what ``read`` makes of short requests. Callers must not change the result.
+    """Decorator that caches a parser's results for short requests. Callers must not change them.
 
-    A consumer repeats its request, and admission, the wait queues and the log each examine it.
+    This pays because a consumer repeats the same request, which is parsed for admission, for the
+    wait queues, and again when it is applied.
     """
     cached = lru_cache(_CACHED_REQUESTS_MAX)(read)
 
@@ -388,7 +398,7 @@ def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
 
 @_cached_if_short
 def cluster_level_for_xreadgroup(argv: Argv) -> int:
-    """The level at which all members know the options of an XREADGROUP."""
+    """Return the cluster level from which all members support the options of this XREADGROUP."""
     claims = any(option == b"CLAIM" for option, _ in _iter_xread_options(argv))
     return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 
@@ -425,7 +435,10 @@ def _is_xreadgroup(argv: Argv) -> bool:
 
 
 def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOptions) -> None:
-    """Raises BadRequestError."""
+    """Validate one option of XREAD or XREADGROUP, and set it in ``options``.
+
+    Raises BadRequestError.
+    """
     if option == b"STREAMS" and rest:
         if len(rest) % 2:
             raise BadRequestError(
@@ -463,7 +476,7 @@ def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOpti
 def xread(keys: Keyspace, options: XreadOptions) -> Reply:
     """Returns the entries after an id, from several streams.
 
-    It does not wait, as within MULTI.
+    This function never blocks. With BLOCK, the node runs it again when there is data.
     """
     cursors = []
     for key, text in options.streams:
@@ -494,7 +507,7 @@ def xread_start_id(stream: Stream, text: bytes) -> int:
 
 @dataclass(slots=True)
 class XsetidOptions:
-    """The arguments of XSETID. None: not given."""
+    """The arguments of XSETID. An option that is not given keeps its default, None or 0."""
 
     last_id: int
     added_count: int | None = None
@@ -502,7 +515,7 @@ class XsetidOptions:
 
 
 def parse_xsetid(argv: Argv) -> XsetidOptions:
-    """Raises BadRequestError."""
+    """Parse the arguments of XSETID. Raises BadRequestError."""
     options = XsetidOptions(parse_id(argv[2]))
     for at in range(3, len(argv), 2):
         option = argv[at].upper()

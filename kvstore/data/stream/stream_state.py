@@ -1,8 +1,9 @@
 """The value of a stream key, opened for a command.
 
-A stream is a key even without entries: it remembers its last id. Its value has three parts: a header,
-the entries (``kvstore/data/stream/entries.py``), and the groups (``kvstore/data/stream/consumer_groups.py``). The
-header says only what the entries do not, so an XADD leaves it alone.
+A stream's key exists even without entries, because it must remember its last id. Its value has
+three parts: a header, the entries (``kvstore/data/stream/entries.py``), and the groups
+(``kvstore/data/stream/consumer_groups.py``). The header stores only what can't be derived from the
+entries, so an ordinary XADD does not change it.
 """
 
 from __future__ import annotations
@@ -20,28 +21,29 @@ from kvstore.data.stream.entries import StreamEntries, StreamEntry
 from kvstore.data.stream.ids import ID_MAX
 
 _ID_BYTES: Final = 16
-# XSETID and RESTORE may set the count of all entries to any number of 64 bits, and it goes on from there.
+# The count has 128 bits, because XSETID and RESTORE can set it to any 64-bit number, and it keeps
+# growing from there.
 _COUNT_BYTES: Final = 16
-# It begins with ELEMENT, as any part that is no pointer to blocks.
+# The header begins with ELEMENT_MARK, so that it is not mistaken for a pointer to blocks.
 _HEADER: Final = struct.Struct(f">c{_ID_BYTES}s{_ID_BYTES}s{_COUNT_BYTES}s")
 
-NODE_ENTRIES: Final = 100  # as many as one of Redis' nodes has
+NODE_ENTRIES: Final = 100  # the entries in one node of Redis' radix tree
 
 _ENTRY_EVENTS: Final = frozenset(("xadd", "xdel", "xtrim"))
 
 
 class Stream:
-    """A stream, while commands work on it. Those on a key get it from ``open_stream``."""
+    """A stream that is opened for commands. Use ``open_stream`` to get the stream at a key."""
 
     def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes]) -> None:
-        """``parts`` are those of a value, or all empty for a stream that does not exist yet."""
+        """``parts`` are the stored header, entries and groups; all empty for a new stream."""
         header, entries, groups = parts
         self.exists = bool(header)
         fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
         self.entries = StreamEntries(keys.blocks, entries, header[_HEADER.size :])
-        # The last id ever assigned. In the header it is 0 if the last entry has it.
+        # The last id ever assigned. The header stores 0 for it if it equals the last entry's id.
         self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
-        self.last_deleted_id = int.from_bytes(fixed[2])  # the highest that XDEL has removed
+        self.last_deleted_id = int.from_bytes(fixed[2])  # the highest id that XDEL has removed
         # How many entries were deleted or trimmed.
         self.removed_count = int.from_bytes(fixed[3], signed=True)
         self.groups = BlockMap(keys.blocks, groups)
@@ -63,7 +65,7 @@ class Stream:
 
     def save(self, event: str) -> None:
         """Store the stream's changes."""
-        # As in Redis, only changes of entries touch a WATCH. Consumer activity does not.
+        # As in Redis, only a change of the entries triggers WATCH, and consumer activity does not.
         keeps_version = event not in _ENTRY_EVENTS
         self.exists = True
         self._keys.update(self._key, STREAM, self.parts, event, keeps_version)
@@ -77,7 +79,7 @@ class Stream:
 
     @property
     def added_count(self) -> int:
-        """How many entries there ever were."""
+        """The number of entries that were ever added, including those removed since."""
         return self.removed_count + len(self.entries)
 
     @added_count.setter
@@ -86,7 +88,7 @@ class Stream:
 
     @property
     def radix_node_count(self) -> int:
-        """In how many nodes Redis would keep the entries."""
+        """The number of radix tree nodes in which Redis would store the entries, for XINFO."""
         first = self.removed_count // NODE_ENTRIES
         return -(-self.added_count // NODE_ENTRIES) - first if len(self.entries) else 0
 
@@ -94,12 +96,12 @@ class Stream:
         return next(self.entries.between(0, ID_MAX), None)
 
     def last(self) -> StreamEntry | None:
-        """The last entry that is there."""
+        """Return the last entry, or None if the stream is empty."""
         return next(self.entries.between(0, ID_MAX, latest_first=True), None)
 
 
 def open_stream(keys: Keyspace, key: bytes) -> Stream:
-    """The stream that a key holds, which may not exist. Raises WrongTypeError."""
+    """Return the stream at a key, with ``exists`` False if it is missing. Raises WrongTypeError."""
     return keys.open(key, STREAM, lambda keys, parts: Stream(keys, key, parts))
 
 

@@ -35,11 +35,11 @@ _XINFO_SUBCOMMANDS: Final = SubcommandTable(
     ),
     Subcommand("HELP", "Print this help."),
 )
-_FULL_ENTRIES: Final = 10  # without COUNT
+_FULL_ENTRIES: Final = 10  # the default COUNT of XINFO STREAM FULL
 
 
 def parse_xinfo(argv: Argv) -> bytes:
-    """The subcommand. Raises BadRequestError."""
+    """Return the subcommand of XINFO. Raises BadRequestError."""
     return parse_subcommand(argv, _XINFO_SUBCOMMANDS.arities)
 
 
@@ -115,7 +115,7 @@ def _stream_info(stream: Stream, argv: Argv) -> Reply:
 
 
 def _parse_full_option_count(argv: Argv) -> int | None:
-    """How many entries of anything XINFO STREAM FULL shows, 0 for all; None without FULL."""
+    """Return the COUNT of XINFO STREAM FULL, where 0 means all; None if FULL is not given."""
     options = [arg.upper() for arg in argv[3:]]
     if not options:
         return None
@@ -128,7 +128,8 @@ def _parse_full_option_count(argv: Argv) -> int | None:
 def _full_group_info(
     group: ConsumerGroup, counts: EntriesReadEstimator, count: int | None
 ) -> Reply:
-    # Only if XNACK has released entries: clients written for Redis 7 refuse unknown fields here.
+    # nacked-count is shown only if XNACK has released entries, because clients written for Redis 7
+    # reject unknown fields in this reply.
     nacked = group.pending_count - sum(group.pending_count_of(c.number) for c in group.consumers())
     return {
         b"name": group.name,
