@@ -1,8 +1,10 @@
 """DUMP and RESTORE: values in Redis' format, followed by a checksum.
 
-    type and value, see ``kvstore/data/rdb/serialization.py`` | version of the format (2 bytes) | CRC-64 (8 bytes)
+    type and value | version of the format (2 bytes) | CRC-64 (8 bytes)
 
-Nothing is compressed here, so a dump may be longer than that of Redis, which reads it all the same.
+``kvstore/data/rdb/serialization.py`` encodes the type and the value. The last two fields are the
+*trailer*. This store compresses nothing, so its dumps may be longer than those of Redis, but Redis
+can read them.
 """
 
 from __future__ import annotations
@@ -36,27 +38,27 @@ from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, USERS_LEVEL
 
 commands: Final = CommandGroup("generic", level=6)
 
-VERSION: Final = 10  # of the format, as Redis 7.0 writes it
-# Every node stalls while it parses the elements: some 30 ms a MiB.
+VERSION: Final = 10  # the RDB version that Redis 7.0 writes
+# Dumps are limited, because every node stalls while it parses one: about 30 ms per MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
-_MEMORY_FACTOR: Final = 4  # a value takes less than so many times the memory of its dump
-_ELEMENT_BYTES: Final = 32  # of a value, that take as long as one element of a collection
+_MEMORY_FACTOR: Final = 4  # a stored value takes less than this many times the size of its dump
+_ELEMENT_BYTES: Final = 32  # dumping this many bytes takes as long as reading one element
 _TRAILER_BYTES: Final = 10
-# Of a RESTORE that all members can do from level 4 on.
+# From cluster level 4 on, all members can RESTORE a string from a dump of up to this size.
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
-# The first byte of a dump is its type: see ``kvstore/data/rdb/serialization.py``. Version 0.5.0
-# knows the types up to this one.
+# The highest RDB type that nodes of version 0.5.0 can read. The type is a dump's first byte: see
+# ``kvstore/data/rdb/serialization.py``.
 LAST_OLD_DUMP_TYPE: Final = b"\x19"
 RESTORE_COMMANDS: Final = frozenset(("RESTORE", "RESTORE-ASKING"))
 # KeyDB puts this auxiliary field, and a number, between the value and the trailer.
 _KEYDB_STAMP: Final = b"\xfa\x0bmvcc-tstamp"
-_KEYDB_TAIL_BYTES_MAX: Final = 64  # of that field and the trailer
+_KEYDB_TAIL_BYTES_MAX: Final = 64  # an upper bound on that field plus the trailer
 
 # ---- Dumps ---------------------------------------------------------------------------------------
 
 
 def encode_dump(content: RdbValue) -> bytes:
-    """A value as DUMP answers it."""
+    """Encode a value as the payload that DUMP returns."""
     return with_trailer(write_value(content))
 
 
@@ -75,7 +77,7 @@ def without_trailer(data: bytes) -> bytes:
 
 
 def check_dump(data: bytes) -> None:
-    """Raises BadRequestError unless RESTORE can read this."""
+    """Raise BadRequestError unless ``data`` is a dump that RESTORE can read."""
     if len(data) > DUMP_BYTES_MAX:
         raise _too_large("RESTORE")
     without_trailer(data)
@@ -86,7 +88,10 @@ def check_dump(data: bytes) -> None:
 
 
 def without_keydb_stamp(argv: Argv) -> Argv:
-    """A checked RESTORE as it may enter the log. Older members would halt at KeyDB's stamp."""
+    """Return a validated RESTORE without the timestamp field that KeyDB adds to its dumps.
+
+    The field must not get into the log, because members of older versions would halt at it.
+    """
     data = argv[3]
     if _KEYDB_STAMP not in data[-_KEYDB_TAIL_BYTES_MAX:]:
         return argv
@@ -102,7 +107,7 @@ def _value_end(data: bytes) -> int:
 
 
 def decode_dump(data: bytes) -> RdbValue:
-    """The value in a dump whose checksum was right. Raises BadRequestError."""
+    """Decode the value in a dump. The caller has verified the checksum. Raises BadRequestError."""
     return _read_dump(_reader_of(data))
 
 
@@ -111,7 +116,7 @@ def _reader_of(data: bytes) -> RdbReader:
 
 
 def _decode_if_it_fits(keys: Keyspace, data: bytes) -> RdbValue:
-    """``decode_dump`` for a value to store. Raises OutOfMemoryError as soon as it is too large."""
+    """Decode a dump for RESTORE. Raise OutOfMemoryError as soon as the value is known not to fit."""
     reader = _reader_of(data)
     reader.on_unpacked = lambda count, size_bytes: keys.require_memory(
         0, read_bytes(count, 2 * size_bytes)
@@ -157,7 +162,7 @@ def _too_large(command: str) -> TooLargeError:
 
 
 class BusyKeyError(BadRequestError):
-    """RESTORE without REPLACE found the key."""
+    """RESTORE without REPLACE found that the key already exists."""
 
     resp_code = "BUSYKEY"
 
@@ -192,7 +197,7 @@ class RestoreOptions(NamedTuple):
 
 
 def parse_restore(argv: Argv) -> RestoreOptions:
-    """Raises BadRequestError. Does not look at the value."""
+    """Parse the TTL and the options of RESTORE, but not the dump. Raises BadRequestError."""
     replace = is_absolute = False
     hint_option = b""
     rest = iter(argv[4:])
@@ -207,7 +212,7 @@ def parse_restore(argv: Argv) -> RestoreOptions:
             and hint_option in {b"", option}
             and (hint := next(rest, None)) is not None
         ):
-            # Eviction hints are validated and ignored: a restored key starts afresh.
+            # IDLETIME and FREQ are validated but ignored: a restored key has no access history.
             hint_option = option
             _check_eviction_hint(option, parse_int(hint))
         else:
@@ -235,10 +240,11 @@ def check_restore(argv: Argv) -> None:
 
 
 def _cluster_level_for_restore(argv: Argv) -> int:
-    """The level at which all members can read the dump of a RESTORE."""
+    """Return the cluster level from which all members can read the dump of this RESTORE."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        return USERS_LEVEL  # a string, which members knew before there were collections
+        # Type 0 is a string. Members that know no collections can restore that too.
+        return USERS_LEVEL
     return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
 
 
@@ -272,6 +278,8 @@ def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) ->
     expires_at = keys.resolve_expiry(expiry) if expiry else None
     if expires_at is None or not keys.context.has_passed(expires_at):
         keys.put(key, import_value(keys, _decode_if_it_fits(keys, dump)), expires_at, "restore")
-    elif is_there:  # otherwise nothing happens, not even for clients that watch the key
+    elif is_there:
+        # The expiry has passed, so delete the old key. If there is none, do nothing at all, so that
+        # a WATCH on the key is not triggered.
         keys.put(key, b"", expires_at)
     return OK

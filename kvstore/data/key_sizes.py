@@ -1,10 +1,10 @@
 """Pages of keys with their sizes, for MEMORY SCAN.
 
-Pages are in SCAN's order (``kvstore/data/table/scan_order.py``). That follows a hash, so the first
-pages are a random sample. No block is read, and nothing counts as a hit or an access. A key that
-has expired is included until it is deleted, as it still takes memory.
+Pages are in SCAN's order (``kvstore/data/table/scan_order.py``). That order follows a hash of the
+key, so the first pages are a random sample. No block is read, and nothing counts as a hit or an
+access. A key that has expired is included until it is deleted, as it still takes memory.
 
-The caller holds the store lock while it takes a page, but need not while it iterates over it.
+The caller holds the store lock to get a page, but may iterate over the page without the lock.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from kvstore.data.engine.value_types import (
     unpack,
 )
 
-PAGE_KEYS: Final = 500  # about 2 ms
-# No value of this size fits into a key's record, so the table's indexes have all such keys.
+PAGE_KEYS: Final = 500  # a page takes about 2 ms
+# A value of this size is always stored outside its key's record. So the key table's indexes can
+# find all such keys without a full scan.
 LARGE_BYTES_MIN: Final = 32 * 1024
 
 
@@ -35,15 +36,15 @@ class KeySize(NamedTuple):
     type: str
     size_bytes: int
     has_ttl: bool
-    length: int | None  # the elements of a collection; None for a string
+    length: int | None  # the number of elements; None for a string
 
     def is_large(self, large_bytes: int) -> bool:
-        """Whether the key takes at least ``large_bytes`` beside its name."""
+        """Return whether the key takes at least ``large_bytes``, not counting its name."""
         return self.size_bytes - len(self.key) >= large_bytes
 
 
 def page_of_keys(keys: Keyspace, position: int) -> tuple[Iterator[KeySize], int]:
-    """The keys from ``position`` on, and the position after them, 0 at the end."""
+    """Return a page of key sizes from the cursor ``position``, and the next cursor (0: the end)."""
     names, position = keys.scan_page(position, PAGE_KEYS)
     return _sizes(keys, names), position
 
@@ -53,13 +54,14 @@ def page_of_large_keys(
 ) -> tuple[Iterator[KeySize], int]:
     """Like ``page_of_keys`` for the large keys, without visiting the small ones."""
     assert large_bytes >= LARGE_BYTES_MIN
-    # Half, because a key's size includes an overhead.
+    # A key's size includes overhead, so a somewhat shorter string may qualify too. Ask for strings
+    # of half the size, and then filter exactly.
     names, position = keys.external_page(position, PAGE_KEYS, large_bytes // 2)
     return (size for size in _sizes(keys, names) if size.is_large(large_bytes)), position
 
 
 def _sizes(keys: Keyspace, names: Sequence[bytes]) -> Iterator[KeySize]:
-    # In columns: a page of live tuples would set off the garbage collector.
+    # Collect parallel lists, because a page full of tuples would trigger the garbage collector.
     types, sizes, have_ttls = list[str](), list[int](), list[bool]()
     lengths: list[int | None] = []
     for row in map(keys.row, names):
@@ -73,8 +75,12 @@ def _sizes(keys: Keyspace, names: Sequence[bytes]) -> Iterator[KeySize]:
 
 
 def _length(keys: Keyspace, value: Value) -> int | None:
-    """A collection's elements, with expired fields that are not deleted yet. None for a string."""
+    """Return the number of elements in a collection, or None for a string.
+
+    Hash fields that have expired are counted until they are purged.
+    """
     if isinstance(value, bytes) or (kind := type_of(value)) is LONG_STRING:
         return None
-    # The first part has an element for each of the collection's, except for a stream's header.
+    # Count the elements in the value's first part. A stream's first part is its header, so use the
+    # second, which has the entries.
     return len(BlockCollection(keys.blocks, unpack(value)[1 if kind is STREAM else 0]))

@@ -29,7 +29,8 @@ from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
 from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 
 commands: Final = CommandGroup("generic")
-# No client may send these: they are for the log, and for WATCH.
+# The commands that only the nodes themselves use, in the log and for WATCH. No client may send
+# them.
 internal: Final = CommandGroup("generic")
 
 # ---- Which keys there are ----------------------------------------------------------------------
@@ -57,7 +58,7 @@ def type_(keys: Keyspace, key: bytes) -> Reply:
 
 
 def check_keys_pattern(argv: Argv) -> None:
-    """Raises TooLargeError for a long pattern."""
+    """Raise TooLargeError if the pattern of KEYS is too long."""
     compile_glob(argv[1])
 
 
@@ -109,7 +110,7 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def _of_type(keys: Keyspace, names: list[bytes], type_name: str | None) -> list[bytes]:
-    """The stored keys that have this type; all of them for None."""
+    """Return those of the stored keys in ``names`` that have this type; all if it is None."""
     if type_name is None:
         return names
     return [key for key in names if type_name_of(keys.peek(key)) == type_name]
@@ -176,7 +177,8 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
             return 1
 
 
-# Those with the flag ``node`` are handled in ``kvstore/server_commands/memory_commands.py``.
+# The subcommands with the flag ``node`` are handled in
+# ``kvstore/server_commands/memory_commands.py``.
 _MEMORY_SUBCOMMANDS: Final = SubcommandTable(
     Subcommand("DOCTOR", "Says whether there is enough memory.", flags="node"),
     Subcommand("MALLOC-STATS", flags="node"),
@@ -261,7 +263,7 @@ def _rename(keys: Keyspace, key: bytes, new_key: bytes) -> None:
 class CopyOptions(NamedTuple):
     """The options of COPY."""
 
-    database: int | None = None  # to copy to; None: the one of the key
+    database: int | None = None  # the target database; None means the current one
     replace: bool = False
 
 
@@ -305,7 +307,7 @@ def databases_of(argv: Argv) -> Sequence[int]:
 
 
 def _parse_database_index(keys: Keyspace, number: int) -> Keyspace:
-    """Raises NoDatabaseError."""
+    """Return the database with this number. Raises NoDatabaseError if it is out of range."""
     return keys.databases[keys.databases.check(number)]
 
 
@@ -327,14 +329,15 @@ def move(keys: Keyspace, key: bytes, number: int) -> Reply:
 def _copy(
     keys: Keyspace, key: bytes, target: Keyspace, new_key: bytes, event: str, replace: bool = False
 ) -> int:
-    """Copy a key; returns 1, or 0 if it is missing or the new key exists."""
+    """Copy a key and return 1. Return 0 if it is missing, or the target exists without ``replace``."""
     if (target, new_key) == (keys, key):
         raise BadRequestError("source and destination objects are the same")
     value, expires_at = keys.get(key), keys.expiry_of(key)
     if value is None or (target.get(new_key) is not None and not replace):
         return 0
     if event == "copy_to":
-        # Both keys share the bytes of their blocks, so a replaced value needs no room beside them.
+        # The copy shares its immutable blocks with the original, so it needs no temporary memory.
+        # Only the growth over the value that it replaces has to fit.
         replaced_bytes = target.memory_usage(new_key) if new_key in target else 0
         keys.require_memory(keys.memory_usage(key) - replaced_bytes)
         value = keys.copy_value(value)
@@ -421,7 +424,7 @@ def flushdb(keys: Keyspace, _: None) -> Reply:
     return OK
 
 
-PURGED_FIELDS_MAX: Final = 2000  # by one PURGE, as no command may take long
+PURGED_FIELDS_MAX: Final = 2000  # expired hash fields per PURGE, so that it stays short
 
 
 @internal.write("PURGE [key deadline ...]", "kv-0.1")
@@ -474,7 +477,7 @@ def ttl(keys: Keyspace, key: bytes) -> Reply:
 
 
 def _ttl_ms(keys: Keyspace, key: bytes) -> int:
-    """The time until a key expires; -1 if it never does, -2 without a key (Redis' numbers)."""
+    """Return a key's TTL in ms. As in Redis, -1 means no expiry and -2 means no such key."""
     if keys.get(key) is None:
         return -2
     expires_at_ms = keys.expiry_ms(key)
@@ -495,7 +498,7 @@ def expiretime(keys: Keyspace, key: bytes) -> Reply:
 
 
 def _expire_time_ms(keys: Keyspace, key: bytes) -> int:
-    """When a key expires, in Unix time; -1 and -2 as in ``_ttl_ms``."""
+    """Return when a key expires, in Unix ms; -1 if it has no expiry, and -2 if it is missing."""
     if _ttl_ms(keys, key) < 0:
         return _ttl_ms(keys, key)
     return (keys.expiry_ms(key) or 0) + keys.context.clock_offset_ms
@@ -504,7 +507,7 @@ def _expire_time_ms(keys: Keyspace, key: bytes) -> int:
 def parse_expire(argv: Argv) -> ExpireOptions:
     """The arguments of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT; raises BadRequestError."""
     name = argv[0].upper()
-    if len(argv) == 3:  # as most often
+    if len(argv) == 3:  # the common case: no options
         return _unconditional_expire_options(name, argv[2])
     flags = {arg.upper() for arg in argv[3:]}
     for arg in argv[3:]:
@@ -518,7 +521,7 @@ def parse_expire(argv: Argv) -> ExpireOptions:
     return ExpireOptions(expiry, b"NX" in flags, b"XX" in flags, b"GT" in flags, b"LT" in flags)
 
 
-@lru_cache(maxsize=64)  # an application has few TTLs
+@lru_cache(maxsize=64)  # applications use few distinct TTLs
 def _unconditional_expire_options(name: bytes, amount: bytes) -> ExpireOptions:
     return ExpireOptions(parse_expiry(amount, name, name))
 

@@ -1,7 +1,7 @@
 """OBJECT ENCODING: the encoding that Redis 7.0 would use for a value, with default settings.
 
-It follows from what the value is now. Redis also remembers: a hash that once was large stays a
-hashtable there.
+Here the answer depends only on the current value. In Redis it also depends on history: a hash that
+was once large stays a hashtable.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ from kvstore.protocol.arguments import parse_canonical_int
 _EMBEDDED_BYTES_MAX: Final = 44
 _FIXED_ENCODINGS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"stream"}
 
-# Redis packs a map with up to this many names, and strings of up to this many bytes.
+# Redis uses a compact encoding (listpack or intset) for up to this many elements, each of up to
+# this many bytes.
 _NAMES_MAX: Final = {HASH: 512, EXPIRING_HASH: 512, SET: 512, SORTED_SET: 128}
 _STRING_BYTES_MAX: Final = 64
-# No packed one has larger blocks, so there is no need to read the elements of any that has.
+# No collection that Redis would encode compactly takes more memory here than this. So the elements
+# of a larger one need not be read.
 _PACKED_BYTES_MAX: Final = 256 * 1024
 
 
@@ -43,7 +45,8 @@ def encoding_of(blocks: Blocks, value: Value) -> bytes:
     kind = type_of(value)
     if kind in _FIXED_ENCODINGS:
         return _FIXED_ENCODINGS[kind]
-    part = unpack(value)[0]  # where a map of any type has all names
+    # For hashes, sets and sorted sets, the first part is a map with all fields or members.
+    part = unpack(value)[0]
     names = BlockMap(blocks, part)
     is_small = len(names) <= _NAMES_MAX[kind] and blocks.size_bytes(part) <= _PACKED_BYTES_MAX
     if kind is SET:

@@ -62,9 +62,9 @@ def export_value(keys: Keyspace, value: Value) -> RdbValue:
 
 
 def write_value_pieces(keys: Keyspace, value: str) -> Iterator[bytes]:
-    """Yield the RDB encoding of a value in blocks, decoding about one block at a time.
+    """Yield the RDB encoding of a large value in pieces, decoding about one block at a time.
 
-    The first piece begins with the type. Not for hashes with fields that expire.
+    The first piece begins with the RDB type. Hashes with expiring fields are not supported.
     """
     parts = unpack(value)
     match type_of(value):
@@ -133,7 +133,7 @@ def _export_expiring_hash(context: ExecutionContext, fields: ExpiringFields) -> 
     flat = fields.flat_items()
     pairs = HashValue(zip(flat[::2], flat[1::2], strict=True))
     expiries = [*map(fields.expiry_of, flat[::2])]
-    if not any(expiries):  # those that had one have expired
+    if not any(expiries):  # all fields that had an expiry have expired
         return pairs
     ends = [
         0 if d is None else context.to_cluster_ms(d) + context.clock_offset_ms for d in expiries
@@ -145,7 +145,8 @@ def _import_expiring_hash(keys: Keyspace, content: ExpiringHashValue) -> Value:
     fields = ExpiringFields(keys.blocks, keys.context)
     for field, value, expires_at_ms in content:
         fields.put(field, value)
-        if expires_at_ms:  # if it has passed, nobody sees the field, and a PURGE removes it
+        # An expiry in the past is fine: commands do not see the field, and a PURGE removes it.
+        if expires_at_ms:
             expires_at = keys.resolve_expiry(Expiry(expires_at_ms, is_absolute=True))
             fields.set_expiry(field, expires_at)
     return pack(*fields.to_parts())
@@ -169,9 +170,12 @@ def _export_group(group: consumer_groups.ConsumerGroup) -> serialization.RdbCons
     names = {consumer.number: consumer.name for consumer in consumers}
     seen = {consumer.name: consumer.seen_ms for consumer in consumers}
     pending = [*group.pending()]
-    if any(each.consumer == NO_CONSUMER for each in pending):  # Redis 7.0 needs an owner
+    # Entries that XNACK released have no consumer, but Redis 7.0's format needs one. Give them to a
+    # consumer with an empty name.
+    if any(each.consumer == NO_CONSUMER for each in pending):
         names[NO_CONSUMER] = serialization.NO_CONSUMER
-        seen = {serialization.NO_CONSUMER: 0, **seen}  # in the order of names, as Redis dumps them
+        # The empty name goes first, because Redis dumps consumers sorted by name.
+        seen = {serialization.NO_CONSUMER: 0, **seen}
     return serialization.RdbConsumerGroup(
         group.name,
         group.last_id,

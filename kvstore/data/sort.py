@@ -1,6 +1,6 @@
 """SORT and SORT_RO, on lists, sets and sorted sets.
 
-There is no locale: ALPHA compares bytes, on every node alike.
+ALPHA compares bytes and ignores the locale, so that every node sorts alike.
 """
 
 from __future__ import annotations
@@ -33,39 +33,39 @@ from kvstore.protocol.replies import Argv, LazyReply, Reply
 
 commands: Final = CommandGroup("generic", level=6)
 
-_LOOKUP_COST: Final = 4  # elements that are read in the time that a pattern takes to find one key
-_COPIED_PER_LOOKUP: Final = 20  # keys of a database that are copied in that time
-_REFERENCE_BYTES: Final = 8  # of an item in a list
+_LOOKUP_COST: Final = 4  # looking up a pattern's key takes as long as reading this many elements
+_COPIED_PER_LOOKUP: Final = 20  # a snapshot copies this many keys in the time of one lookup
+_REFERENCE_BYTES: Final = 8  # the memory of one slot in a Python list
 
 
 class SortOptions(NamedTuple):
     """The options of SORT.
 
-    A *pattern* names a key for each element, which takes the place of ``*``, or a field with
-    ``key->field``.
+    In a BY or GET *pattern*, ``*`` is replaced by each element to give the name of a key. The form
+    ``key->field`` refers to a field of a hash.
     """
 
-    by: bytes | None = None  # the pattern of the sort keys; without a ``*``: do not sort
-    gets: tuple[bytes, ...] = ()  # the patterns whose values replace each element in the result
+    by: bytes | None = None  # the BY pattern; one without a ``*`` means: do not sort
+    gets: tuple[bytes, ...] = ()  # the GET patterns, whose values replace each element
     start: int = 0
-    limit: int = -1  # less than 0: all
+    limit: int = -1  # the count of LIMIT; a negative one means all
     is_descending: bool = False
     is_alpha: bool = False
     destination: bytes | None = None
 
     @property
     def reads_other_keys(self) -> bool:
-        """Whether a pattern leads to keys that the request does not name."""
+        """Whether a BY or GET pattern reads keys that the request does not name."""
         return bool(self.key_patterns)
 
     @property
     def key_patterns(self) -> list[bytes]:
-        """The patterns that lead to keys."""
+        """The BY and GET patterns that refer to other keys, which are those with a ``*``."""
         return [pattern for pattern in (self.by or b"", *self.gets) if b"*" in pattern]
 
     @property
     def is_sorting(self) -> bool:
-        """Whether the elements are compared at all."""
+        """Whether the elements are sorted. A BY pattern without ``*`` turns sorting off."""
         return self.by is None or b"*" in self.by
 
     def limit_slice(self, length: int) -> slice:
@@ -104,7 +104,7 @@ def parse_sort(argv: Argv) -> SortOptions:
 
 
 def _store_key(argv: Argv) -> Argv:
-    """The key that gets the result, if there is one. The last STORE counts."""
+    """Return the key after the last STORE as a sequence of one, or an empty sequence without STORE."""
     return [(), *(rest for option, rest in iter_sort_options(argv) if option == b"STORE")][-1]
 
 
@@ -120,7 +120,8 @@ def _store_key(argv: Argv) -> Argv:
     "SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
     "7.0.0",
     parse_sort,
-    more_keys=lambda argv: (),  # there are none, but clients get the flag that Redis gives them
+    # SORT_RO has no further keys. This only makes COMMAND report movablekeys, as Redis does.
+    more_keys=lambda argv: (),
     extra_categories="dangerous list set sortedset",
 )
 def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
@@ -135,7 +136,9 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
             return _store_large(keys, key, options.destination, options)
         references_bytes = _REFERENCE_BYTES * limited * len(options.gets)
         keys.require_memory(0, read_bytes(count, size_bytes) + references_bytes)
-    if options.reads_other_keys:  # which the store's snapshot would lack
+    # A long read is normally retried on a snapshot of the keys that it names, which would lack the
+    # keys that the patterns refer to. So take a snapshot with those keys here.
+    if options.reads_other_keys:
         length = len(_open_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])
         lookups = count * len(options.key_patterns)
@@ -149,13 +152,13 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
 
 
 def _limited_count(keys: Keyspace, key: bytes, options: SortOptions) -> int:
-    """The number of elements that LIMIT asks for."""
+    """Return the number of elements that remain after LIMIT is applied."""
     length = len(_open_collection(keys, key))
     return len(range(length)[options.limit_slice(length)])
 
 
 def _held_elements(keys: Keyspace, key: bytes, options: SortOptions) -> tuple[int, int]:
-    """The count and the size of the elements and sort keys that ``_sort`` holds at once."""
+    """Estimate (count, bytes) of the elements and sort keys that ``_sort`` would hold in memory."""
     elements = _open_collection(keys, key)
     length = len(elements)
     size_bytes = (elements.members if isinstance(elements, SortedSet) else elements).size_bytes
@@ -164,7 +167,7 @@ def _held_elements(keys: Keyspace, key: bytes, options: SortOptions) -> tuple[in
 
 
 def _store_large(keys: Keyspace, key: bytes, destination: bytes, options: SortOptions) -> int:
-    """Like ``_sort`` with STORE, by bulk loading."""
+    """Run SORT ... STORE for a large result, in bounded memory. Return the result's length."""
     source, ordered = _open_collection(keys, key), ExternalSort(is_reversed=options.is_descending)
     start, stop, _ = options.limit_slice(len(source)).indices(len(source))
     found: Iterable[bytes]
@@ -193,7 +196,7 @@ def _store_large(keys: Keyspace, key: bytes, destination: bytes, options: SortOp
 def _iter_elements(
     source: BlockList | BlockMap | SortedSet, start: int, stop: int
 ) -> Iterator[bytes]:
-    """The elements with indexes in [start, stop), in their own order."""
+    """Yield the elements with indexes in [start, stop), in the collection's own order."""
     if isinstance(source, SortedSet):
         return (member for member, _ in source.iter_slice(start, stop))
     if isinstance(source, BlockMap):
@@ -204,7 +207,7 @@ def _iter_elements(
 def _with_sort_keys(
     keys: Keyspace, elements: Iterator[bytes], options: SortOptions
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Each element after its sort key, which is its index if the options keep the order."""
+    """Yield (sort key, element) pairs. If sorting is off, the sort key is the element's index."""
     if not options.is_sorting:
         return ((index.to_bytes(8), each) for index, each in enumerate(elements))
     weight_of = None if options.by is None else _pattern_lookup(keys, options.by)
@@ -213,7 +216,7 @@ def _with_sort_keys(
 
 
 def _while_they_fit(keys: Keyspace, values: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    """Yield the values that a write has looked up. Raises OutOfMemoryError if they are too long."""
+    """Yield the values, and raise OutOfMemoryError once their total size no longer fits."""
     size_bytes, checked_bytes = 0, 0
     for value in values:
         size_bytes += len(value or b"")
@@ -270,9 +273,9 @@ def _open_collection(keys: Keyspace, key: bytes) -> BlockList | BlockMap | Sorte
 
 
 def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
-    """The elements in their own order, as many as the options ask for.
+    """Return the elements in the collection's own order, with DESC and LIMIT applied.
 
-    Those of a set have none, so they are in that of their bytes. Raises WrongTypeError.
+    A set has no order, so its members are ordered by their bytes. Raises WrongTypeError.
     """
     elements = _open_collection(keys, key)
     length = len(elements)
@@ -285,13 +288,14 @@ def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
 
 
 def _sort_elements(keys: Keyspace, elements: list[bytes], options: SortOptions) -> list[bytes]:
-    """The sorted elements that LIMIT asks for."""
+    """Sort the elements, and return those that LIMIT selects."""
     part = options.limit_slice(len(elements))
     in_order = partial(keys.blocks.sort_items, is_reversed=options.is_descending, limit=part.stop)
     weights: Sequence[bytes | None] = elements
     if options.by is not None:
         weights = _collect(keys, map(_pattern_lookup(keys, options.by), elements), options)
-    # No tuples as sort keys: they compare three times as slowly, and keep the garbage collector busy.
+    # The sort keys are bytes, because tuples compare three times as slowly and keep the garbage
+    # collector busy.
     texts = [*map(_alpha_key if options.is_alpha else _numeric_key, weights, elements)]
     return [elements[i] for i in in_order(range(len(texts)), texts.__getitem__)[part]]
 
@@ -305,16 +309,17 @@ def _numeric_key(weight: bytes | None, element: bytes) -> bytes:
 
 
 def _parse_weight(weight: bytes | None) -> float:
-    if weight and weight.isdigit() and len(weight) < 20:  # most are, and this is four times as fast
+    # Most weights are plain integers, and this path parses them four times as fast.
+    if weight and weight.isdigit() and len(weight) < 20:
         return float(weight)
-    text = (weight or b"").partition(b"\0")[0]  # C's texts end there
+    text = (weight or b"").partition(b"\0")[0]  # Redis reads a C string, which ends at NUL
     if not text:
         return 0.0
     return parse_double(text.lstrip(), "One or more scores can't be converted into double")
 
 
 def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes]:
-    """What stands before and after the element in the name of the key, and the field or b""."""
+    """Split a pattern into (text before ``*``, text after it, hash field or b"")."""
     before, _, after = pattern.partition(b"*")
     end, _, field = after.partition(b"->")
     return before, end if field else after, field
