@@ -5,11 +5,11 @@ results, and empty ones are omitted:
 
     CALLS "hits misses [name count]*"   keyspace hits and misses, and the calls by command
     ERROR name code refused count       the calls that failed; refused is 1 if they never ran
-    PASSED code count                   call errors that their script returned as its own
+    PASSED code count                   errors of calls that the script returned as its reply
     KEYS database key*                  the keys that were accessed
     CALL request database arg*          each executed call, while a client runs MONITOR
 
-Rule 1: a batch's calls are counted when its entry is applied, so they count once despite reruns.
+Rule 1: a batch's calls are counted when its entry is applied, so a rerun does not count them twice.
 Rule 2: keys and arguments are recorded only up to a limit. Observing a script must never break it.
 """
 
@@ -27,11 +27,12 @@ from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024  # per batch, including each key's overhead
-ARGV_BYTES_MAX: Final = 1024 * 1024  # per batch, of the calls for MONITOR
+# The most bytes of call arguments that one batch records for MONITOR.
+ARGV_BYTES_MAX: Final = 1024 * 1024
 _OVERHEAD_BYTES: Final = 50
 COUNT_MAX: Final = 10**12  # /metrics could not show larger counts
 
-_COUNTS_BYTES_MAX: Final = 16 * 1024  # of the CALLS row
+_COUNTS_BYTES_MAX: Final = 16 * 1024  # the longest CALLS row that the server accepts
 
 # A call's database and arguments.
 Call = tuple[int, Argv]
@@ -66,7 +67,8 @@ class ScriptObserver(Protocol):
     def record_latency(self, began_s: float, count: int, write_index: int) -> None:
         """Record how long a local client waited for a script request of ``count`` commands.
 
-        ``write_index`` is the log entry with its writes; 0 if it made none.
+        ``write_index`` is the index of the log entry with the request's writes, or 0 if it wrote
+        nothing.
         """
 
 
@@ -77,12 +79,14 @@ class CallRecorder:
     """Records the calls of the current script batch."""
 
     def __init__(self) -> None:
-        self.counts: defaultdict[str, int] = defaultdict(int)  # by name
-        self.request_index = 0  # of the running request
-        self.touches = True  # whether its calls count as key access
+        # the number of calls, by command name
+        self.counts: defaultdict[str, int] = defaultdict(int)
+        self.request_index = 0  # the running request's index in the batch
+        self.touches = True  # whether that request's calls update LRU/LFU data
         self._errors: defaultdict[tuple[str, str, bool], int] = defaultdict(int)
         self._propagated: defaultdict[str, int] = defaultdict(int)
-        self._last_error: KVError | None = None  # from a call of the current script
+        # the error of the running script's last failed call
+        self._last_error: KVError | None = None
         self._keys: defaultdict[int, list[bytes]] = defaultdict(list)
         self._keys_bytes_left = 0
         self._monitored: list[Argv] = []
@@ -96,7 +100,10 @@ class CallRecorder:
         self._monitored_bytes_left = ARGV_BYTES_MAX if wants_argv else 0
 
     def record_error(self, name: str, error: KVError, *, was_refused: bool) -> None:
-        """Record a failed call. Unless it was refused, ``record_call`` counts it."""
+        """Record a failed call.
+
+        A refused call never ran, so it is counted here. ``record_call`` counts the calls that ran.
+        """
         self.counts[name] += was_refused
         self._errors[name, error.resp_code, was_refused] += 1
         self._last_error = error
@@ -118,7 +125,10 @@ class CallRecorder:
             self._monitored.append([b"CALL", b"%d" % self.request_index, b"%d" % database, *argv])
 
     def end_script(self, reply: bytes) -> None:
-        """Count a call's error only once if the script returns it, as Redis does."""
+        """Note whether the script returned the error of its last failed call as its own reply.
+
+        As in Redis, such an error counts only once in the error statistics.
+        """
         error, self._last_error = self._last_error, None
         if error is not None and reply.startswith(
             b"-" + error_text(error).encode("utf-8", "backslashreplace")
@@ -127,8 +137,8 @@ class CallRecorder:
 
     def encode_rows(self, hits: int, misses: int) -> Iterator[Argv]:
         """Yield the report's rows: see the module docstring."""
-        # One string, because each argument costs as much as a short string, and every batch sends
-        # this.
+        # The counts are joined into one argument. Every batch sends this row, and each separate
+        # argument would add to the cost of encoding it.
         counts = " ".join([f"{name} {count}" for name, count in self.counts.items()])
         yield [b"CALLS", f"{hits} {misses} {counts}".encode()]
         for (name, code, was_refused), count in self._errors.items():
@@ -169,7 +179,9 @@ def decode_call_report(rows: Sequence[Argv]) -> CallReport:
                 keys.append((_parse_count(args[0]), args[1:]))
             case b"CALL":
                 request_index, database, *argv = args
-                lookup(argv)  # an unknown command might be a password
+                # Raise if the command is unknown. MONITOR must not show it, because it might be a
+                # password.
+                lookup(argv)
                 monitored[int(request_index)].append((_parse_count(database), argv))
             case _:
                 raise ValueError(f"unknown row in the call report: {kind!r:.50}")
@@ -184,7 +196,7 @@ def _parse_counts(text: bytes) -> tuple[int, int, Sequence[tuple[str, int]]]:
 
 
 def _parse_name(arg: bytes) -> str:
-    """Return a command's full name. Invented names are not counted separately."""
+    """Return a command's full name. Unknown names get no statistics of their own."""
     return full_command_name(arg.split(b"|"))
 
 
@@ -199,7 +211,11 @@ def _parse_count(arg: bytes) -> int:
 
 
 def encode_monitored_calls(calls: Iterable[Call]) -> bytes:
-    """Encode calls for the log entry that answers a request: see ``kvstore/state/forwarded_script_entries.py``."""
+    """Encode a forwarded script's calls, for MONITOR clients at the node that forwarded it.
+
+    They travel in the log entry that answers the request
+    (``kvstore/state/forwarded_script_entries.py``).
+    """
     return encode_argvs(0, [[b"%d" % database, *argv] for database, argv in calls])
 
 

@@ -1,9 +1,12 @@
-"""Forwards script requests through the log: they wait in the state, where any primary finds them.
+"""Forwards script requests to the primary through the log.
 
-This takes two commits, so it is only for what ``kvstore/scripts/forwarded.py`` can't send by
-message: requests in a cluster with members of 0.8.0, and requests so long that the log must chunk
-them. A request's writes and replies come back in one log entry, which also removes it from the
-state. So it executes exactly once across failovers.
+A JOB entry stores the request in the replicated state, where any primary finds it. An ANSWER entry
+carries the request's writes and replies, and removes the request from the state. So the request
+executes exactly once, even across failovers.
+
+This takes two commits, so ``kvstore/scripts/forwarded.py`` sends requests by message when it can.
+It uses the log if the cluster has members of version 0.8.0, if a request is too long for a message,
+or if too many bytes of requests are in flight already.
 
 Rule 1: an answer to a request that is not in the state is a no-op on every node, so two primaries
 may safely run the same request. Requests in the same batch that saw its writes run again.
@@ -44,11 +47,13 @@ from raft.requests.pending_writes import HIDDEN_BY_SNAPSHOT
 
 @dataclass(eq=False)
 class _LoggedRequest:
-    """A local client's script request that awaits its ANSWER."""
+    """A local client's script request that was proposed as a JOB entry, and awaits its ANSWER
+    entry.
+    """
 
     request: ScriptRequest
     until_s: float  # when the client is told that the outcome is unknown
-    is_in_state: bool = False  # from the commit of its JOB until the answer
+    is_in_state: bool = False  # set once the request's JOB entry is committed
 
 
 class LogForwarder:
@@ -65,7 +70,7 @@ class LogForwarder:
         submit: Callable[[Sequence[ScriptRequest]], None],
         finish: Callable[[ScriptRequest, ScriptResult], None],
     ) -> None:
-        """``finish`` gives a local client its result. ``submit`` is the scheduler's."""
+        """``finish`` gives a local client its result. ``submit`` queues requests in the scheduler."""
         self._node = node
         self._machine = machine
         self._cache = cache
@@ -79,12 +84,12 @@ class LogForwarder:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a local client waits for an ANSWER."""
+        """Whether a local client is waiting for the answer to a logged request."""
         return bool(self._logged)
 
     @property
     def has_requests(self) -> bool:
-        """Whether any node's request is in the log, or on its way there from this node."""
+        """Whether the state holds a request of any node, or this node awaits or runs one."""
         return bool(self._machine.store.forwarded_scripts or self._logged or self._started)
 
     # ---- On the client's node ----
@@ -104,9 +109,10 @@ class LogForwarder:
             self._fail(logged, error)
 
     def _with_codes(self, request: ScriptRequest) -> list[Write]:
-        """The request's commands, with the first EVALSHA of each script rewritten as EVAL.
+        """Return the request's commands, with the first EVALSHA of each script rewritten as EVAL.
 
-        Any primary may run them, and it has only the scripts from SCRIPT LOAD for certain.
+        Any future primary may run the request, and it may lack a script that is only in this node's
+        cache. Scripts from SCRIPT LOAD are replicated, so their calls are not rewritten.
         """
         commands: list[Write] = []
         seen: set[bytes] = set()
@@ -170,7 +176,10 @@ class LogForwarder:
             self._start(due)
 
     def _start(self, texts: Iterable[tuple[bytes, bytes]]) -> None:
-        """Submit these logged requests, each a name and a text, or answer them at once."""
+        """Submit logged requests, given as (name, encoded request), to the scheduler.
+
+        A request that needs no run, such as an expired one, is answered at once.
+        """
         requests: list[ScriptRequest] = []
         for name, text in texts:
             prepared = self._preparer.prepare(name, text, partial(self._on_done, name))
@@ -181,7 +190,10 @@ class LogForwarder:
         self._submit(requests)
 
     def _on_done(self, name: bytes, outcome: Outcome, index: int) -> None:
-        """Handle a failed run on the primary. A successful one was answered by its own entry."""
+        """Answer or retry a request whose run on this primary has failed.
+
+        A successful run needs nothing here, because the entry with its writes has its replies too.
+        """
         if isinstance(outcome, KVError | OutdatedError):
             self._propose_result(name, encode_outcome(outcome))
         elif isinstance(outcome, RaftError):
@@ -201,6 +213,8 @@ class LogForwarder:
             self._release(name)
 
     def _release(self, name: bytes) -> None:
-        """Mark the request as not running. If it is still in the state, the primary starts it again."""
+        """Mark the request as not running, so that ``cron`` restarts it if it is still in the
+        state.
+        """
         with self._lock:
             self._started.discard(name)

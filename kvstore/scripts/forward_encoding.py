@@ -1,16 +1,20 @@
 """The encoding of a forwarded script request, and of its outcome.
 
-    RUN member boot term floor (serial text)...    an app message to the primary
-    OUTCOME name index reply...                    its answer, if the request had no effect
-    PUBLISHED index                                to all nodes, behind the messages of that entry's scripts
+Nodes exchange three messages outside the log:
 
-A request is named by the boot id of its node's process and a serial number. All serials below
-``floor`` are settled. ``index`` is the last entry that the primary had applied. The answers that go
-through the log are in ``kvstore/state/forwarded_script_entries.py``.
+    RUN member boot term floor (serial text)...    asks the primary to run requests
+    OUTCOME name index reply...                    answers a request that had no effect
+    PUBLISHED index                                tells all nodes that the Pub/Sub messages of the
+                                                   scripts up to this entry have been sent
+
+A request's name consists of the boot id of the sending process and a serial number. The sender
+waits for no serial below ``floor`` any more. In OUTCOME, ``index`` is the last entry that the
+primary had applied. The answers that go through the log are in
+``kvstore/state/forwarded_script_entries.py``.
 
 An outcome is a list of encoded replies. It is empty if a watched key has changed, and begins with
-an empty string if the whole request was refused. From level 11 on, it ends with HAS_PUBLISHED if the
-request has published messages.
+an empty string if the whole request was refused. From cluster level 11 on, it ends with
+HAS_PUBLISHED if the request has published messages.
 """
 
 from __future__ import annotations
@@ -33,15 +37,18 @@ from raft.core.limits import APP_MESSAGES_BYTES_MAX, APPEND_BYTES_MAX
 RUN_MESSAGE: Final = b"RUN"
 OUTCOME_MESSAGE: Final = b"OUTCOME"
 PUBLISHED_MESSAGE: Final = b"PUBLISHED"
-HAS_PUBLISHED: Final = b"published"  # no encoded reply begins with a letter
-# The outcome of a request that had no effect and never will. Its node may forward it anew.
+# This marker can't be mistaken for a reply, because no RESP reply begins with a letter.
+HAS_PUBLISHED: Final = b"published"
+# The outcome of a request that had no effect and never will. Its node may forward it again.
 ASK_AGAIN: Final = [b""]
-# Longer requests and replies go through the log, whose chunks do not hold up heartbeats.
+# Longer requests go through the log. The log sends them in chunks, so they don't delay heartbeats.
 MESSAGE_BYTES_MAX: Final = APPEND_BYTES_MAX
-OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16  # a batch may have hundreds
-# With a full disk the log takes no replies, so messages carry what they can.
+# Longer replies go through the log. This limit is lower, because one script batch may produce
+# hundreds of OUTCOME messages.
+OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16
+# While the disk is full, replies can't go through the log, so an OUTCOME message may be larger.
 FULL_DISK_OUTCOME_BYTES_MAX: Final = APP_MESSAGES_BYTES_MAX // 2
-# A request may have to wait in the queue, and through a failover.
+# How long a request may wait to be started. This allows for the primary's queue and for a failover.
 WAIT_S_MAX: Final = 30.0
 # Why a request's outcome is unknown.
 TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
@@ -50,13 +57,14 @@ TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
 BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 WITH_CODE: Final = frozenset(BY_HASH.values())
 
-# Markers before a request's commands: the client's node has a MONITOR client,
+# Markers that may precede a request's commands. This one says that the client's node has a MONITOR
+# client.
 _WANTS_ARGV: Final = b"WORDS"
-# the client has set CLIENT NO-TOUCH,
+# The client has set CLIENT NO-TOUCH.
 _NO_TOUCH: Final = b"NO-TOUCH"
-# the client's node has blocked clients,
+# The client's node has blocked clients.
 _BLOCKED: Final = b"BLOCKED"
-# or the request has several steps, whose command counts follow.
+# The request has several steps. The number of commands in each step follows.
 _STEPS: Final = b"STEPS "
 # The outcome of a request that would have written during CLIENT PAUSE.
 _REFUSED_FOR_PAUSE: Final = [b"", encode_reply(StaleAdmissionError())[1:-2]]
@@ -75,9 +83,10 @@ class Origin(NamedTuple):
     """What the primary must know about the node that forwards a request."""
 
     deadline_ms: int  # in cluster time: the request must not start later
+    # whether the node has a MONITOR client
     wants_argv: bool
     has_blocked_clients: bool
-    may_name_touch: bool  # the cluster level has the marker of CLIENT NO-TOUCH
+    may_name_touch: bool  # whether all members understand the NO-TOUCH marker
 
 
 def request_name(boot_id: bytes, serial: int) -> bytes:
@@ -90,7 +99,11 @@ def encode_request(
     commands: Sequence[Write],
     codes: Mapping[bytes, bytes | None],
 ) -> bytes:
-    """Encode a request with these commands, and scripts by SHA-1. None: the primary has the code."""
+    """Encode a request for the primary, with ``commands`` in place of the request's own.
+
+    ``codes`` maps the SHA-1 of each script to its code, or to None if the primary has the code
+    already.
+    """
     markers = [_WANTS_ARGV] * origin.wants_argv
     markers += [_NO_TOUCH] * (origin.may_name_touch and not request.touches)
     if len(request.steps) > 1:
@@ -114,7 +127,7 @@ def decode_request(
     now_ms: int,
     began_s: float,
 ) -> tuple[ScriptRequest, Mapping[bytes, bytes | None]]:
-    """The inverse of ``encode_request``. Raises BusyError if the request's deadline has passed."""
+    """Decode a request and its scripts by SHA-1. Raises BusyError if its deadline has passed."""
     _, [args, *scripts] = decode_argvs(text)
     deadline_ms, protocol, user_name, address, client_name, *rest = args
     if int(deadline_ms) < now_ms:
@@ -141,7 +154,7 @@ def decode_request(
 
 
 def kill_kind(request: ScriptRequest) -> str:
-    """SCRIPT or FUNCTION if the request is that command's KILL, otherwise ""."""
+    """Return "SCRIPT" for a SCRIPT KILL request, "FUNCTION" for FUNCTION KILL, and "" otherwise."""
     argv: Argv = request.commands[0][1] if request.commands else ()
     is_kill = len(argv) == 2 and argv[1].upper() == b"KILL"
     return (
@@ -151,7 +164,9 @@ def kill_kind(request: ScriptRequest) -> str:
 
 def encode_outcome(outcome: Sequence[Reply] | KVError | OutdatedError | None) -> list[bytes]:
     """Encode a request's replies, or the reason why it had no effect."""
-    if isinstance(outcome, OutdatedError):  # a pause: the client waits at its own node
+    # The request would have written during CLIENT PAUSE. The client waits out the pause at its own
+    # node.
+    if isinstance(outcome, OutdatedError):
         return _REFUSED_FOR_PAUSE
     if isinstance(outcome, StepFailedError):
         return [b"", encode_reply(outcome.error)[1:-2], b"%d" % outcome.step]
@@ -183,10 +198,13 @@ def result_commands(
     awaits_messages: bool = False,
     is_disk_full: bool = False,
 ) -> list[Write]:
-    """The log commands with a forwarded request's writes and replies. Empty if a message will do.
+    """Return the log commands that carry a forwarded request's writes and replies.
 
-    ``has_other_effects``: it has published, or its batch session keeps its replies.
-    ``awaits_messages``: its node must wait for PUBLISHED (``kvstore/scripts/forward_publish.py``).
+    The list is empty if the request had no effect and its replies fit in an OUTCOME message.
+
+    ``has_other_effects`` says that the request has published messages, or that the client's batch
+    session must store its replies. ``awaits_messages`` says that the client's node must hold the
+    replies until the published messages arrive (``kvstore/scripts/forward_publish.py``).
     """
     encoded = encode_outcome(replies) + [HAS_PUBLISHED] * awaits_messages
     calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
@@ -194,7 +212,9 @@ def result_commands(
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
     size_bytes = sum(map(len, encoded))
-    if is_disk_full:  # a read must work, even if MONITOR then misses its calls
+    # Reads must work with a full disk, so they avoid the log even if MONITOR then misses their
+    # calls.
+    if is_disk_full:
         fits_in_message = size_bytes <= FULL_DISK_OUTCOME_BYTES_MAX
     else:
         fits_in_message = size_bytes <= OUTCOME_BYTES_MAX and not calls

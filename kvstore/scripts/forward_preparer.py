@@ -1,4 +1,4 @@
-"""The primary's first step for a forwarded script request, whether it came by message or by the log."""
+"""Decodes a forwarded script request on the primary, whether it came by message or by the log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class RequestPreparer:
         kill: Callable[[str], None],
         find_user: Callable[[str], User | None],
     ) -> None:
-        """``kill`` is the script scheduler's."""
+        """``kill`` is ``ScriptScheduler.kill``, which executes SCRIPT KILL and FUNCTION KILL."""
         self._node = node
         self._kill = kill
         self._find_user = find_user
@@ -36,9 +36,11 @@ class RequestPreparer:
         on_done: OnDone,
         restore_codes: Callable[[ScriptRequest, Mapping[bytes, bytes | None]], bool] | None = None,
     ) -> ScriptRequest | list[bytes]:
-        """Return the request, ready to run; or its encoded outcome, if it is refused or is a KILL.
+        """Decode a request, and return it ready to run.
 
-        ``restore_codes`` gives the request the scripts that it names, and says whether all are known.
+        If the request is refused, or is a KILL command, return its encoded outcome instead.
+        ``restore_codes`` attaches the code of the named scripts to the request, and returns False
+        if a script is unknown.
         """
         try:
             request, codes = decode_request(
@@ -54,6 +56,7 @@ class RequestPreparer:
                 return [encode_reply(OK)]
             if restore_codes is not None and not restore_codes(request, codes):
                 return ASK_AGAIN
-        except Exception as error:  # noqa: BLE001  # a logged one would crash each primary in turn
+        except Exception as error:  # noqa: BLE001
+            # Catch everything: a bad request in the log would crash each new primary in turn.
             return encode_outcome(error if isinstance(error, KVError) else internal_error(error))
         return request

@@ -1,11 +1,11 @@
-"""Holds a forwarded script's reply until the messages that it has published have reached this node.
+"""Holds a forwarded script's reply until the script's Pub/Sub messages have reached this node.
 
-The primary publishes them once it has applied the script's entry, so that those of all scripts are in
-log order. A secondary may apply that entry first. If it answered at once, its client's next PUBLISH
-would overtake the script's messages.
+The primary publishes a script's messages after it has applied the script's entry, so that the
+messages of all scripts are in log order. A secondary may apply that entry before the messages
+arrive. If it answered at once, the client's next PUBLISH would overtake the script's messages.
 
-So the primary sends PUBLISHED behind them, on the same link. Like them it may be lost, so the wait
-also ends with a new term, or after PUBLISHED_WAIT_S.
+So the primary sends PUBLISHED after the messages, on the same connection, and the secondary waits
+for it. PUBLISHED may be lost, so the wait also ends with a new term, or after PUBLISHED_WAIT_S.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def announce_published(node: RaftNode, index: int) -> None:
 
 
 class _HeldReply(NamedTuple):
-    """A reply that waits for PUBLISHED."""
+    """A script's reply that is held until the primary's PUBLISHED message arrives."""
 
     entry_index: int
     until_s: float
@@ -39,7 +39,7 @@ class _HeldReply(NamedTuple):
 
 
 class PublishBarrier:
-    """The replies that wait for their scripts' messages. Any thread."""
+    """Holds script replies until the scripts' Pub/Sub messages have arrived. Any thread."""
 
     def __init__(self, loop: EventLoop) -> None:
         self._clock = loop.clock
@@ -49,13 +49,13 @@ class PublishBarrier:
         self._held: list[_HeldReply] = []
 
     def call_after(self, index: int, send: Callable[[], None]) -> None:
-        """Call ``send`` once the messages of this entry have arrived, or can't be expected any more."""
+        """Call ``send`` once the Pub/Sub messages of entry ``index`` have arrived, or on timeout."""
         with self._lock:
             self._held.append(_HeldReply(index, self._clock.now_s() + PUBLISHED_WAIT_S, send))
         self.release()
 
     def on_message(self, index: bytes) -> None:
-        """Handle PUBLISHED."""
+        """Handle the primary's PUBLISHED message, which covers all entries up to ``index``."""
         self.release(int(index))
 
     def release(self, through_index: int = 0) -> None:

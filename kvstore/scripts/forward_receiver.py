@@ -1,14 +1,15 @@
 """The primary's side of forwarded scripts: runs each request at most once, and answers it.
 
-``kvstore/scripts/forwarded.py`` is the other side, and has the rules that both rest on.
+``kvstore/scripts/forwarded.py`` is the sender's side, and has the rules of the protocol.
 
-Rule 1: only the primary of the term that a request names looks at it. Any other node stays silent,
-because it can't know whether the request has run.
-Rule 2: the primary remembers each serial that it has started, until the sender's floor passes it. A
-repeated message starts nothing.
-Rule 3: a request that had an effect is answered by the log, and never by a message. One that had
-none is answered by a message. If that is lost, the repeated request gets ASK_AGAIN, so no reply has
-to be kept.
+Rule 1: a request names a term, and only the primary of that term handles it. Any other node stays
+silent, because it can't know whether the request has run.
+Rule 2: the primary remembers the serial of each request that it has started, so a repeated message
+starts nothing. It forgets the serials below the sender's *floor*, which is the lowest serial that
+the sender still waits for.
+Rule 3: a request that had an effect is answered through the log, and never by a message. A request
+without an effect is answered by a message. If that message is lost, the repeated request gets
+ASK_AGAIN, so the primary never has to keep a reply.
 """
 
 from __future__ import annotations
@@ -49,13 +50,15 @@ class _Sender:
 
     member_id: MemberId
     boot_id: bytes
-    floor: int = 0  # lower serials are settled
+    floor: int = 0  # the sender no longer waits for any lower serial
     started: set[int] = field(default_factory=set)
-    without_effect: set[int] = field(default_factory=set)  # those of ``started`` that have ended so
+    # The started serials whose requests have ended without an effect.
+    without_effect: set[int] = field(default_factory=set)
 
     def raise_floor(self, floor: int) -> None:
         """Forget the serials below ``floor``."""
-        # A sender's first floor in a term may be high, so walk the shorter of the two.
+        # A sender's first floor in a term may be very high. So iterate over the passed range or
+        # over ``started``, whichever is shorter.
         passed = range(self.floor, floor)
         settled = (
             passed if len(passed) < len(self.started) else [s for s in self.started if s < floor]
@@ -78,7 +81,7 @@ class ScriptReceiver:
         send: Callable[[MemberId, Argv], None],
         submit: Callable[[Sequence[ScriptRequest]], None],
     ) -> None:
-        """``send`` sends an app message. ``submit`` is the script scheduler's."""
+        """``send`` sends a message to a node. ``submit`` queues requests in the script scheduler."""
         self._node = node
         self._machine = machine
         self._cache = cache
@@ -87,7 +90,7 @@ class ScriptReceiver:
         self._submit = submit
         self._lock = threading.Lock()  # guards the fields below, and those of each sender
         self._term = 0
-        self._senders: dict[bytes, _Sender] = {}  # in ``_term``, by boot id
+        self._senders: dict[bytes, _Sender] = {}  # the senders of the term ``_term``, by boot id
 
     def on_message(
         self, member_id: bytes, boot_id: bytes, term: bytes, floor: bytes, *requests: bytes
@@ -117,7 +120,10 @@ class ScriptReceiver:
             self._submit(due)
 
     def _find_sender(self, member_id: MemberId, boot_id: bytes, term: int) -> _Sender | None:
-        """The record of a process; None unless it is a member's, and this node leads that term."""
+        """Return the record of a sending process, and create it if needed.
+
+        Return None if the sender is not a member, or if this node is not the primary of ``term``.
+        """
         node = self._node
         if not node.is_leader or term != node.term or node.membership.get(member_id) is None:
             return None
@@ -128,7 +134,10 @@ class ScriptReceiver:
         return self._senders[boot_id]
 
     def _restore_codes(self, request: ScriptRequest, codes: Mapping[bytes, bytes | None]) -> bool:
-        """Give the request its scripts, so that none is evicted before it runs. False if one is missing."""
+        """Attach its scripts' code to the request. Return False if a script is unknown.
+
+        The request holds the code itself, because the cache might evict a script before it runs.
+        """
         for sha, sent in codes.items():
             if sent is not None:
                 self._cache.add_local(sent)
@@ -144,13 +153,15 @@ class ScriptReceiver:
         return True
 
     def _on_done(self, sender: _Sender, serial: int, outcome: Outcome, index: int) -> None:
-        """Answer a request that has ended without an effect: see rule 3."""
+        """Answer a request by message if it has ended without an effect (rule 3)."""
         if isinstance(outcome, OutcomeUnknownError):
-            return  # the log will tell
+            # The sender learns from the log whether the request's entry was committed.
+            return
         if isinstance(outcome, AskAgainError):
             replies = ASK_AGAIN
         elif isinstance(outcome, NoLeaderError | NotLeaderError):
-            # It would fail again now. So wait until it is repeated, or a later term settles it.
+            # An immediate retry would fail too, so send no answer. The sender will repeat the
+            # request, or learn from an entry of a later term that it was not executed.
             self._record_no_effect(sender, serial)
             return
         elif isinstance(outcome, RaftError) and not isinstance(outcome, OutdatedError):

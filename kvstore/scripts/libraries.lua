@@ -115,7 +115,8 @@ end
 -- The characters up to the next quote, escape or zero. An anchored pattern is faster than a search.
 local LITERAL = '^([^"\\%z]*)()'
 
--- Decode a string. Returns it and the position after it; or nil, the error and its position.
+-- Decode a string. Returns the string and the position after it.
+-- On failure, returns nil, the error, and the position of the error.
 local function decode_string(text, at)
   local literal, stop = match(text, LITERAL, at + 1)
   if byte(text, stop) == 34 then
@@ -150,7 +151,7 @@ end
 -- Like C's strtod, this also accepts numbers that are not valid JSON.
 local function decode_number(text, at)
   local digits, after = match(text, "^(%-?%d+)()[,}%]]", at)
-  if digits then -- as most are
+  if digits then -- fast path: most numbers are plain integers
     return tonumber(digits), after
   end
   local _, stop = find(text, "^[+-]?%d+%.?%d*", at)
@@ -319,7 +320,7 @@ local function new_cjson()
     end
     local items, count, mark = {}, 0, nil
     at, mark = token(at + 1)
-    if mark == first + 2 then -- ] follows [ in ASCII, with one between them, and } follows {
+    if mark == first + 2 then -- the closing bracket: in ASCII, ] is [ + 2, and } is { + 2
       return items, at + 1
     end
     while true do
@@ -479,7 +480,8 @@ end
 
 local NESTING_MAX = 16
 
--- A type byte, then a big-endian integer. ``char`` truncates the fractions.
+-- These three encode a type byte followed by a big-endian integer of 2, 4 or 8 bytes.
+-- The divisions need no ``floor``, because ``char`` truncates its arguments.
 local function with_two(mark, number)
   return char(mark, number / 256, number % 256)
 end
@@ -509,7 +511,8 @@ local function pack_integer(number)
   return with_eight(211, number)
 end
 
--- ``short`` is the type byte for lengths below ``limit``, ``long`` for two-byte lengths.
+-- Encode the header of a string, array or map. A length below ``limit`` is added to the type byte
+-- ``short``. Otherwise the type byte is ``long`` for a two-byte length, or ``long + 1`` for four bytes.
 local function head(length, short, limit, long)
   if length < limit then
     return char(short + length)
@@ -757,8 +760,9 @@ local struct = {
 
 -- ---- Lua's own functions, for protected tables ----
 
--- Protected tables are userdata, and ``shown`` maps each to its contents. For any other value, the
--- standard function's behavior and errors are unchanged.
+-- Wrap the standard function ``name`` so that it accepts protected (read-only) tables. These are
+-- userdata, and ``shown`` maps each to its contents, on which ``act`` is called. For any other value,
+-- the standard function's behavior and errors are unchanged.
 local function passes_for_table(name, act)
   local own = _G[name]
 
@@ -804,7 +808,7 @@ function functions.pairs(...)
 end
 
 functions.getmetatable = passes_for_table("getmetatable", function(values)
-  return rawget(values, "_G") and shown_metatable -- only the globals have one
+  return rawget(values, "_G") and shown_metatable -- only the table of globals has a metatable
 end)
 
 function functions.type(...)
@@ -815,8 +819,9 @@ function functions.type(...)
   return shown[value] and "table" or type(value)
 end
 
--- Lua 5.1 counts the results in an int, and crashes where that overflows (CVE-2025-46817).
-function functions.unpack(...) -- adds no arguments: each would cost one result's stack slot
+-- Lua 5.1 counts the results in an int, and crashes if that overflows (CVE-2025-46817).
+-- The arguments are passed on unchanged, because each added one would take a stack slot from the results.
+function functions.unpack(...)
   local list, first, last = ...
   if type(list) ~= "table" then
     bad_type("table", 1, "unpack", ...)
@@ -830,9 +835,10 @@ end
 
 -- ---- Random numbers ----
 
--- As drand48 in C, so that a script with a seed draws what it draws in Redis. 24 bits each.
+-- The generator is C's drand48, so that a seeded script gets the same numbers as in Redis.
+-- ``high`` and ``low`` each hold 24 bits of its 48-bit state.
 local high, low
-local unseeded_high, unseeded_low -- restored before the next script
+local unseeded_high, unseeded_low -- the state before math.randomseed, restored for the next script
 
 local function seed(number)
   local bits = number % 4294967296

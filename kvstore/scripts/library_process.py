@@ -33,7 +33,7 @@ def load_libraries(codes: Sequence[bytes], redis_version: str) -> list[Library]:
 
 
 def main() -> None:
-    """Read the libraries from stdin, and write a report of each to stdout."""
+    """Read libraries from stdin, and write a description of each one's functions to stdout."""
     from kvstore.scripts.runner import ScriptRunner
 
     runner = ScriptRunner(lambda _: (), lambda _: None, sys.argv[1])

@@ -83,7 +83,10 @@ _MAGIC: Final = 2.0**52 + 2.0**51
 
 
 def _bits_argument(arguments: tuple[object, ...], at: int) -> int:
-    """Return an argument's low 32 bits, rounded by LuaBitOp's magic-number addition."""
+    """Return the low 32 bits of an argument.
+
+    As in LuaBitOp, adding ``_MAGIC`` rounds the number and moves it to the low bits of a double.
+    """
     total = struct.pack("<d", _number_argument(arguments, at) + _MAGIC)
     return int.from_bytes(total[:4], "little")
 
@@ -137,7 +140,7 @@ def _hex(bits: int, digits: int) -> bytes:
 _SIZES: Final = {"b": 1, "B": 1, "h": 2, "H": 2, "l": 8, "L": 8, "T": 8, "f": 4, "d": 8, "x": 1}
 _INTEGERS: Final = frozenset("bBhHlLTiI")
 _INTEGER_BYTES_MAX: Final = 32
-_RESULTS_MAX: Final = 7000  # the limit of Lua's stack
+_RESULTS_MAX: Final = 7000  # Lua's stack holds at most 8,000 values
 
 
 class _StructFormat:
@@ -283,7 +286,11 @@ def _pop_string_size(found: list[float | bytes]) -> int:
 
 
 def _read_integer(data: bytes, *, is_signed: bool) -> float:
-    """Read an integer as the C code does: it keeps only eight bytes, and misplaces a longer one's sign."""
+    """Read a little-endian integer, with the quirks of Redis' C code.
+
+    That code keeps only the low eight bytes. For a longer integer, it tests the wrong bit for the
+    sign.
+    """
     number = int.from_bytes(data[:8], "little")
     signs = -1 << (8 * len(data) - 1 & 63)
     return float(number | signs if is_signed and number & signs else number)
@@ -302,7 +309,7 @@ def _struct_size(*arguments: object) -> int:
     return position
 
 
-# The arguments of libraries.lua, in order.
+# The functions that are passed to libraries.lua, in the order in which it expects them.
 FUNCTIONS: Final = (
     _pack_float,
     _unpack_float,

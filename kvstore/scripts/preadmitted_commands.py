@@ -1,8 +1,8 @@
-"""The commands whose admission in a script is decided ahead, by their name alone.
+"""The fast path for ``redis.call``: commands that need only a few checks at each call.
 
-``ScriptRunner._admit`` has all checks of a ``redis.call``. For most commands, most of them have the
-same outcome at each call, and the command's function begins with the validation of its arguments
-anyway. What remains for each call is the number of arguments, the length of the keys, and the ACL.
+``ScriptRunner._admit`` makes all checks of a call. For the commands in these tables, most checks
+depend only on the command's name, and the command's function validates the arguments itself. So
+each call needs to check only the number of arguments, the length of the keys, and the ACL.
 
 Rule: these tables only skip checks that would pass. Every refusal comes from ``_admit``.
 """
@@ -22,20 +22,24 @@ from kvstore.protocol.command_spec import CommandSpec
 
 @dataclass(frozen=True, slots=True)
 class PreadmittedCommand:
-    """What a call needs of a command's spec, computed once."""
+    """The parts of a command's spec that each call needs, computed once."""
 
     spec: CommandSpec
     argc_min: int
     argc_max: int
-    key_slice: slice  # of argv
-    touches: bool  # whether a call counts as key access
+    key_slice: slice  # selects the keys from argv
+    touches: bool  # whether a call updates the keys' LRU/LFU data
 
 
 PreadmittedCommands = Mapping[bytes, PreadmittedCommand]  # by name, in upper and in lower case
 
 
 def _is_eligible(spec: CommandSpec) -> bool:
-    """Whether scripts may call a command on keys, and only its function inspects the arguments."""
+    """Whether a command can take the fast path.
+
+    It must be a command on keys that scripts may call, and its own function must do all the
+    validation of its arguments.
+    """
     return (
         spec.name in COMMAND_FUNCTIONS
         and spec.function_validates
@@ -45,7 +49,7 @@ def _is_eligible(spec: CommandSpec) -> bool:
     )
 
 
-# For a script that may write, while writes are not rejected.
+# The table for a script that may write, on a node that is not out of memory or disk space.
 READS_AND_WRITES: Final[PreadmittedCommands] = {
     name: PreadmittedCommand(
         spec,

@@ -1,14 +1,15 @@
 """Prefetching: predicts the keys that a script will need next.
 
-A script waits for a round trip for each undeclared key. But such keys seldom come alone: a script
-that drains a queue needs the keys of one job after another, and their names differ in only one
-segment. That segment is a number, or an *element* of a reply that the script has read, such as a
-list of ids. So the fetch for one such key includes the next ones.
+A script waits for a round trip to the server for each undeclared key that is not cached (a *miss*).
+But such keys seldom come alone: a script that drains a queue needs the keys of one job after
+another, and their names differ in only one segment. That segment is a number, or an *element* of a
+reply that the script has read, such as a list of ids. So the fetch for ``job:7`` also asks for
+``job:8`` and ``job:9``.
 
 Rule 1: a wrong guess is cheap. An access pattern prefetches twice as many keys as were used from
 its previous prefetch. If none was used, it stops until scripts access keys sequentially again.
-Rule 2: a reply costs nothing until a key misses, and then only a fraction of the fetch, however
-long it is.
+Rule 2: replies are indexed lazily. Nothing is indexed until a key misses, and each miss indexes
+only a fixed number of elements, so even a long reply costs much less than the fetch.
 
 No I/O: ``kvstore/scripts/worker_store_cache.py`` does the fetching.
 """
@@ -23,18 +24,21 @@ from typing import Final
 
 from kvstore.protocol.replies import ChunkedBytes
 
-_WINDOW_MAX: Final = 256  # keys that one pattern prefetches at a time
-_INITIAL_WINDOW: Final = 4  # for a key template seen for the first time
-_SCAN_FACTOR: Final = 10  # elements to scan for each uncached key to prefetch
+_WINDOW_MAX: Final = 256  # the most keys that one pattern prefetches at a time
+_INITIAL_WINDOW: Final = 4  # keys to prefetch when a key template is first seen
+# To find N uncached keys to prefetch, look at no more than this many times N elements.
+_SCAN_FACTOR: Final = 10
 
 _REPLIES_MAX: Final = 4  # recent replies searched for segments of a key name
-_PENDING_MAX: Final = 12  # replies that are only held, because most scripts miss no key
+# This many replies are collected before any is examined, because most scripts never miss a key.
+_PENDING_MAX: Final = 12
 _INDEX_STEP: Final = 500  # elements of a reply indexed per miss
 _PATTERNS_MAX: Final = 100
 _RECENT_TEMPLATES_MAX: Final = 10
 
 # Where an element may start and end in a key name: next to a non-alphanumeric byte, or between
-# digits and letters. Few such boundaries precede or follow an element, but it may contain many.
+# digits and letters. An element such as a UUID contains many such boundaries, but the prefix and
+# suffix around it have few. So only the first and last _BOUNDARIES_MAX are tried.
 _START: Final = re.compile(rb"(?<![0-9A-Za-z\x80-\xff])|(?<=[A-Za-z\x80-\xff])(?=[0-9])")
 _END: Final = re.compile(rb"(?![0-9A-Za-z\x80-\xff])|(?<=[0-9])(?=[A-Za-z\x80-\xff])")
 _BOUNDARIES_MAX: Final = 8
@@ -46,10 +50,10 @@ KeyTemplate = tuple[bytes, bytes]  # the prefix and suffix around the element in
 
 
 class AccessPattern:
-    """A strided scan over keys whose names differ in only one segment."""
+    """Tracks a script that walks through keys whose names differ in one segment, such as an id."""
 
     def __init__(self, index: int, step: int, window: int) -> None:
-        self.index = index  # of the last missed key, among the elements
+        self.index = index  # the position of the last missed key's element in its sequence
         self.step = step  # the stride
         self.window = window  # how many keys to prefetch
         self.prefetched = 0  # keys prefetched with the last miss
@@ -58,7 +62,7 @@ class AccessPattern:
 
     @property
     def next_window(self) -> int:
-        """The prefetch window that the hits so far justify."""
+        """The number of keys to prefetch next: twice as many as were used of the last prefetch."""
         return min(2 * self.used, _WINDOW_MAX) if self.prefetched else self.window
 
     def record_miss(self, index: int) -> None:
@@ -95,7 +99,8 @@ class _ReplyElements:
 
     def __init__(self, reply: Iterable[object], size: int) -> None:
         self.size = size
-        self.found_at = 0  # the miss count when a key name last contained one of them
+        # The prefetcher's miss count when a missed key's name last contained one of these strings.
+        self.found_at = 0
         self.patterns: dict[KeyTemplate, AccessPattern] = {}
         self._rest = _flatten_strings(reply)
         self._strings: list[bytes] = []
@@ -118,7 +123,10 @@ class _ReplyElements:
                 yield len(before), len(name) - len(after)
 
     def start_pattern(self, index: int, last: AccessPattern | None) -> AccessPattern:
-        """Start a pattern at ``index``. ``last`` is the same template's pattern from an earlier reply."""
+        """Start a pattern at ``index``.
+
+        ``last`` is the pattern that the same key template had with an earlier reply, if any.
+        """
         is_end = next(self.elements_after(index, 1), None) is None
         if last is None:
             window = _INITIAL_WINDOW
@@ -138,8 +146,9 @@ class Prefetcher:
     """Observes the replies that scripts get, and predicts the keys that they need next."""
 
     def __init__(self) -> None:
-        self._replies: list[_ReplyElements] = []  # of the running script, newest last
-        # Its replies that are not in ``_replies`` yet, with their sizes.
+        self._replies: list[_ReplyElements] = []  # the running script's replies, newest last
+        # Further replies of the script that were not examined yet, each with its number of
+        # elements.
         self._pending: list[tuple[Iterable[object], int]] = []
         self._numbers = _NumberSequence()
         # The latest pattern per template, across scripts.
@@ -156,7 +165,11 @@ class Prefetcher:
             self._hold(reply, len(reply))
 
     def observe_pop(self, reply: object, others: Iterator[object]) -> None:
-        """Remember a popped element and the queue's remaining ``others``, which are read only on a miss."""
+        """Remember a popped element and the elements behind it in its queue, as a source of key
+        names.
+
+        ``others`` is a lazy iterator, and is read only if a key misses.
+        """
         self._hold(chain((reply,), others), 1)
 
     def _hold(self, reply: Iterable[object], size: int) -> None:
@@ -201,7 +214,8 @@ class Prefetcher:
                     elements.elements_after(index, pattern.step), _SCAN_FACTOR * pattern.window
                 )
                 names = (b"%b%b%b" % (before, each, after) for each in near)
-                # A queue whose workers keep up has no next element, but its ids may be numbers.
+                # If this source yields no keys, try the next. For example, a queue may be empty
+                # while its job ids are consecutive numbers.
                 if ahead := dict.fromkeys(islice(filter(is_new, names), pattern.window), pattern):
                     return ahead
         return {}
@@ -209,7 +223,12 @@ class Prefetcher:
     def _find_variable_segments(
         self, key: bytes
     ) -> Iterator[tuple[_ReplyElements | _NumberSequence, KeyTemplate, int]]:
-        """Yield the segments of a key that may vary: the longest match first, its last number at the end."""
+        """Yield (source, template, index) for each segment of the key that may vary from key to
+        key.
+
+        Segments that occur in a recent reply come first: those that fit a known template, then the
+        others from longest to shortest. The last number in the key comes at the end.
+        """
         if self._replies:
             self._miss_count += 1
             for read in self._replies:

@@ -15,7 +15,8 @@ from typing import Final
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.system_keys import SCRIPT, SCRIPTS_FLUSHED
 
-# Limits for loaded and for EVAL scripts, separately. The oldest are evicted.
+# These limits apply separately to the scripts from SCRIPT LOAD and to those from EVAL. Beyond them,
+# the oldest scripts are evicted.
 SCRIPTS_MAX: Final = 10_000
 SCRIPTS_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -38,10 +39,11 @@ class ScriptCache:
         self._lock = threading.Lock()  # guards the fields below
         self._codes: OrderedDict[bytes, bytes] = OrderedDict()  # the local cache, by SHA-1
         self._size_bytes = 0
-        # The cache's clock is the number of scripts that were added.
+        # The number of scripts added so far. It serves as a logical clock: ``_used_at`` has its
+        # value at each script's last use.
         self.added_count = 0
         self._used_at: dict[bytes, int] = {}
-        self.evicted_used_at = -1  # the last use of the script that was evicted last
+        self.evicted_used_at = -1  # the ``_used_at`` of the most recently evicted script
         self._last_flush: bytes | None = None  # the last cluster-wide flush applied here
         self._flushes_count = 0
 

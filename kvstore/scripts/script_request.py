@@ -16,14 +16,14 @@ from kvstore.state.entry_payload import Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 
-# How long other writes wait for a script batch. If it takes longer and they cause a conflict, the
-# rerun gets twice the time that this run took.
+# How long other writes wait for a script batch. If the batch takes longer and those writes cause a
+# conflict, the timeout for the rerun is twice the time that the failed run took.
 GATE_TIMEOUT_S: Final = 0.05
 # A batch that has run this long ends after the current step, so the gate seldom times out.
 SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 
 # A request's outcome is a reply per executed command, None if a watched key changed, or an error.
-# The callback also gets the log index of its entry (0: none).
+# The callback also gets the index of the request's log entry, or 0 if there is none.
 Outcome = Sequence[Reply] | None | KVError | RaftError
 OnDone = Callable[[Outcome, int], None]
 
@@ -63,12 +63,14 @@ class ScriptRequest:
     ) -> None:
         """``steps`` is the number of commands in each step. Usually there is one step.
 
-        ``name`` identifies a forwarded request (``kvstore/scripts/forwarded.py``). For those,
-        ``wants_argv`` and ``has_blocked_clients`` say that the client's node has a MONITOR client
-        or blocked clients. ``touches`` is False after CLIENT NO-TOUCH.
+        ``name`` is set only for a request that another node has forwarded
+        (``kvstore/scripts/forwarded.py``). ``wants_argv`` then says that the client's node has a
+        MONITOR client, and ``has_blocked_clients`` that it has blocked clients. ``touches`` is
+        False after CLIENT NO-TOUCH.
         """
         self.commands = commands
-        # In a batch session, each step up to the batch's last write has a tag on its first command.
+        # The first batch session tag among the commands, or None. In a batch session, the first
+        # command of each step is tagged, up to the last step that may write.
         self.first_tag = next((each.batch_tag for each, _ in commands if each.batch_tag), None)
         self.steps = steps or (len(commands),)
         # The client's user may have been deleted since admission. It then has no permissions.
@@ -76,11 +78,12 @@ class ScriptRequest:
         self.protocol = protocol
         self.watched = watched
         self.on_done = on_done
-        self.address = address  # the client's
+        self.address = address  # the client's address
         self.client_name = client_name
         self.name = name
-        # Of a request that came by message: the only term in which it may take effect, and the
-        # scripts that it was promised, by SHA-1.
+        # These two are set only for a request that was forwarded by message. ``term`` is the only
+        # term in which it may take effect. ``codes`` has its scripts by SHA-1, in case the cache
+        # evicts them.
         self.term = 0
         self.codes: dict[bytes, bytes] = {}
         self.wants_argv = wants_argv
@@ -88,22 +91,27 @@ class ScriptRequest:
         self.has_blocked_clients = has_blocked_clients
         self.began_s = began_s
         self.gate_timeout_s = GATE_TIMEOUT_S
-        self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
+        self.is_slow = False  # set once the request was preempted for running too long
 
     @property
     def is_logged(self) -> bool:
-        """Whether it was forwarded through the log (``kvstore/scripts/forward_by_log.py``)."""
+        """Whether the request was forwarded through the log
+        (``kvstore/scripts/forward_by_log.py``).
+        """
         return bool(self.name) and not self.term
 
     def step_commands(self, step: int) -> Sequence[Argv]:
-        """A step's commands for reports, as in ``scripts_first``."""
+        """Return a step's commands, with its scripts first, to show which script is running."""
         begin = sum(self.steps[:step])
         return scripts_first(self.commands[begin : begin + self.steps[step]])
 
     def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
-        """The KEEP commands that record the executed steps in the client's batch session, if any.
+        """Return the KEEP commands that store the executed steps' replies in the client's batch
+        session.
 
-        Steps that only read need none, unless a write follows them in the batch.
+        A retry then gets the stored replies, and does not execute the steps again. The list is
+        empty without a batch session, or if the steps only read and no write follows them in the
+        client's batch.
         """
         if self.first_tag is None or not replies:
             return []
@@ -127,7 +135,10 @@ class ScriptRequest:
 
 
 def scripts_first(step: Sequence[Write]) -> list[Argv]:
-    """A step's commands, with its scripts first: a step is timed as a whole, under its first command."""
+    """Return a step's commands, with its scripts first.
+
+    A step is timed as a whole, and its time is attributed to the first command of this list.
+    """
     argvs = [argv for _, argv in step]
     if len(argvs) > 1:
         argvs.sort(key=lambda argv: "script" not in registry.lookup(argv).flags)

@@ -11,8 +11,8 @@ primary.
 Rule 2: a script that needed the primary is forwarded directly for a while. Not permanently: it may
 write only occasionally.
 Rule 3: a secondary has no write gate. If log entries keep changing the state while a script fetches
-rows, the request also goes to the primary, where other writes wait for it. That says nothing about
-the script, so it is not remembered.
+rows, the request also goes to the primary, where other writes wait for it. Such a conflict does not
+show that the script writes, so rule 2 does not apply.
 Rule 4: requests never wait for the local script worker to start. Until it runs, or if it can't,
 they go to the primary.
 """
@@ -37,8 +37,10 @@ from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
 FORWARD_DIRECTLY_S: Final = 10.0  # how long a script skips speculation after it needed the primary
-FORWARD_DIRECTLY_MAX: Final = 10_000  # scripts remembered for that
-TRIES_MAX: Final = 3  # runs that may conflict with applied entries before the request is forwarded
+FORWARD_DIRECTLY_MAX: Final = 10_000  # the most entries in the table of such scripts
+# A request is forwarded to the primary after this many runs that conflicted with newly applied
+# entries.
+TRIES_MAX: Final = 3
 REQUESTS_MAX: Final = 200  # per script batch
 
 # The scripts (by SHA-1) and functions (by name) that a request calls.
@@ -58,8 +60,9 @@ class SpeculativeRun:
         self.barrier = barrier  # the read barrier that precedes the run
         self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-scheduler
         self.tries_count = 0
-        # The outcome of the last try: a finished batch, a request that timed out, or a lasting
-        # failure. If none is set, leadership may have changed.
+        # The outcome of the last try. ``batch`` is set if it finished, ``timed_out`` if a request
+        # ran too long, and ``has_failed`` after any other failure. If none is set, leadership may
+        # have changed.
         self.batch: ScriptBatch | None = None
         self.timed_out: ScriptRequest | None = None
         self.has_failed = False
@@ -67,7 +70,8 @@ class SpeculativeRun:
     def for_remaining(self, requests: Sequence[ScriptRequest]) -> SpeculativeRun:
         """Return a follow-up run for the requests that this one did not reach."""
         speculation = SpeculativeRun(requests, self.barrier, self.on_end)
-        speculation.tries_count = 1  # so it comes before those with a later barrier
+        # Count it as a retry, so that it is queued ahead of runs with a later read barrier.
+        speculation.tries_count = 1
         return speculation
 
     def merge(self, earlier: SpeculativeRun) -> None:
@@ -90,8 +94,9 @@ class SpeculativeRunner:
         has_sent_script: Callable[[bytes], bool],
         observer: ScriptObserver,
     ) -> None:
-        """``forward`` sends requests to the primary. ``has_sent_script`` checks whether a SHA-1 was
-        sent there.
+        """``run`` queues a run in the scheduler, and ``forward`` sends requests to the primary.
+
+        ``has_sent_script`` checks whether the script with a SHA-1 was sent to the current primary.
         """
         self._node = node
         self._cache = cache
@@ -107,7 +112,8 @@ class SpeculativeRunner:
         self._is_ready = False  # the local script worker is running
         self._is_starting = False  # the worker is starting
         self._disabled_until_s = 0.0  # no speculation before this time
-        # Scripts that skip speculation, and until when.
+        # The combinations of scripts that go straight to the primary, each with the time until
+        # which they do.
         self._forward_until_s: dict[_ScriptNames, float] = {}
 
     # ---- Any thread ----
@@ -125,7 +131,7 @@ class SpeculativeRunner:
         self._start_barrier()
 
     def _should_speculate(self, request: ScriptRequest) -> bool:
-        """Whether the request is worth running locally: nothing shows yet that it needs the primary."""
+        """Whether to try the request locally, because nothing shows yet that it needs the primary."""
         names = self._scripts_called_by(request)
         if names is None:
             return False
@@ -223,8 +229,8 @@ class SpeculativeRunner:
             request for number, request in enumerate(requests) if self._needs_primary(batch, number)
         ]:
             self._forward(for_primary)
-            # Rerun the others: the batch's call statistics are not per request, and each call must
-            # count once.
+            # Rerun the other requests, although they only read. The batch's call statistics can't
+            # be split by request, and each call must be counted exactly once.
             speculation.requests = [request for request in requests if request not in for_primary]
             if speculation.requests:
                 self._run(speculation)
@@ -246,8 +252,9 @@ class SpeculativeRunner:
         return bool(writes or messages or must_keep) or lacks_script
 
     def _skip_speculation(self, request: ScriptRequest) -> None:
-        """Forward this combination of scripts directly for a while. Its read-only members alone
-        stay local.
+        """Forward requests with this combination of scripts straight to the primary for a while.
+
+        If the combination has several scripts, each of them alone is still tried locally.
         """
         if names := self._scripts_called_by(request):
             with self._lock:

@@ -3,9 +3,9 @@
 A value is stored as rows: one for its key, and one for each block. The worker caches the rows that
 scripts have needed, so a hot queue is not resent with every script batch. A new worker has nothing.
 
-Rule 1: the worker trusts only what the server has sent. It discards its scripts' changes when the
-next batch starts, unless that batch resends the changed rows. So it never matters whether their
-entry was applied, or had the same effect in the store.
+Rule 1: the worker trusts only what the server has sent. When the next batch starts, each row that
+scripts have changed is either discarded or replaced by the server's. So it never matters whether the
+scripts' entry was applied, or had the same effect in the store.
 Rule 2: each sent row is recorded here, under the store lock. If it changes later, the next batch
 starts with its current value. All row changes are reported in one place
 (``kvstore/data/engine/dirty_rows.py``), which persistence relies on too.
@@ -14,8 +14,11 @@ So when a batch starts, every row in the worker matches the batch's read version
 If anything changes after that, the batch's entry is a no-op. If a script fetches a row after such a
 change, the batch aborts immediately and reruns.
 
-The worker may drop rows on its own and fetch them again. The record here is then a harmless
-superset. Runs on the thread ``script-scheduler``. The other end is ``kvstore/scripts/worker_store_cache.py``.
+The worker may drop rows on its own and fetch them again. The record here then lists more rows than
+the worker has, which is harmless.
+
+Runs on the thread ``script-scheduler``. The worker's side is
+``kvstore/scripts/worker_store_cache.py``.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class WorkerCacheSync:
     def __init__(self, machine: StoreMachine, cache: ScriptCache) -> None:
         self._machine = machine
         self._cache = cache
-        self._shas: set[bytes] = set()  # of the scripts that the worker has
+        self._shas: set[bytes] = set()  # the SHA-1 of each script that the worker has
         self._scripts_bytes = 0  # their total size
         self._flushes_count = 0  # the script flushes that the worker has seen
         self._rows: SentRows | None = None  # None: the worker has no rows
@@ -62,10 +65,11 @@ class WorkerCacheSync:
     def scripts_to_send(
         self, scripts: Mapping[bytes, bytes | None]
     ) -> tuple[bool, Mapping[bytes, bytes]]:
-        """Return whether the worker must drop all scripts, and which of these it then lacks.
+        """Return whether the worker must drop all its scripts, and the code of the scripts that it
+        lacks.
 
-        Call this once all earlier SCRIPT LOADs and flushes are applied. The worker is told nothing
-        if this node does not lead.
+        The returned scripts are recorded as sent. So call this only when the batch is certain to be
+        sent, and after all earlier SCRIPT LOADs and flushes are applied.
         """
         flushes_count = self._cache.flushes_count
         is_full = len(self._shas) > SCRIPTS_MAX or self._scripts_bytes > SCRIPTS_BYTES_MAX
@@ -113,12 +117,18 @@ _ROW_OVERHEAD_BYTES: Final = 300
 # The limit on prefetched rows per query: they may be large, and may go unused.
 PREFETCH_BYTES_MAX: Final = 1024 * 1024
 
-_ID_BYTES: Final = 8  # the value id that starts a block key and follows a pointer's first byte
+# The length of a value's id. A block key starts with the id, and a pointer has it after its first
+# byte.
+_ID_BYTES: Final = 8
 _DATABASE_ARGS: Final = [b"%d" % number for number in range(DATABASES_MAX)]
 
 
 class _BlockChangeTracker(ScriptWorkerRowTracker):
-    """Tracks every block of each value that the worker knows, since it needs their directory."""
+    """Tracks changes to all blocks of the values that the worker knows.
+
+    This includes blocks that the worker has not fetched, because it must keep each value's block
+    directory current.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -138,11 +148,14 @@ class _BlockChangeTracker(ScriptWorkerRowTracker):
 
 
 class SentRows:
-    """The rows of one store that the worker has. The caller holds the store lock."""
+    """Records which rows were sent to the worker, and produces the rows that it lacks.
+
+    The caller holds the store lock.
+    """
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
-        self.level = store.cluster_level.level  # it determines how values are stored
+        self.level = store.cluster_level.level  # the cluster level determines how values are stored
         self._size_bytes = 0
         self._keys: dict[int, ScriptWorkerRowTracker] = {}  # by database
         self._databases: Sequence[int] = ()  # the last DATABASES row sent
@@ -160,7 +173,8 @@ class SentRows:
     def is_valid_for(self, store: KeyValueStore) -> bool:
         """Whether the worker may keep its cached rows."""
         trackers = (*self._keys.values(), self._blocks)
-        ids_bytes = _ROW_OVERHEAD_BYTES * len(self._blocks.ids)  # those of deleted values stay
+        # Count the tracked value ids too, because the ids of deleted values are never removed.
+        ids_bytes = _ROW_OVERHEAD_BYTES * len(self._blocks.ids)
         return (
             store is self.store
             and store.cluster_level.level == self.level
@@ -171,7 +185,7 @@ class SentRows:
     # ---- Rows, in the format of ``kvstore/scripts/worker_protocol.py`` ----
 
     def changed_rows(self) -> Iterator[Argv]:
-        """The rows that have changed since they were sent."""
+        """Yield the current state of the rows that have changed since they were sent."""
         for number, tracker in self._keys.items():
             changed, tracker.changed = tracker.changed, {}
             keyspace = self.store.databases[number]
@@ -180,7 +194,8 @@ class SentRows:
         changed, self._blocks.changed = self._blocks.changed, {}
         for key in changed:
             yield self._block_row(key)
-        yield self._block_row(b"")  # the id counter
+        # The block with the empty key holds the counter for new value ids.
+        yield self._block_row(b"")
         version = self.store.system_version(LIBRARIES)
         if version != self._libraries_version:
             self._libraries_version = version
@@ -199,7 +214,7 @@ class SentRows:
         return self._keys[number]
 
     def unsent_rows(self, declared_keys: KeysByDatabase) -> Iterator[Argv]:
-        """The rows of those keys that were not sent yet."""
+        """Yield the rows of the declared keys that the worker does not have yet."""
         for number, keys in declared_keys.items():
             is_sent = self._tracker_for(number).sizes.__contains__
             yield from self._rows_with_directories(number, filterfalse(is_sent, keys))
@@ -242,9 +257,11 @@ class SentRows:
             return (b"USES", b"0", str(error).encode())
 
     def _existence_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
-        """Yield the names of the keys that are alive, and the rows of the others.
+        """Answer EXISTS: yield an ALIVE row that names the live keys, then the rows of the other
+        keys.
 
-        A short prefetched key comes with its row, which can serve a later batch too.
+        A prefetched key with a short value is sent as a full row even if it is alive, because a row
+        stays valid for later batches.
         """
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         alive = dict.fromkeys(filter(keyspace.is_alive, keys))
@@ -252,7 +269,9 @@ class SentRows:
             if keyspace.memory_usage(key) > EMBEDDED_BYTES_MAX:
                 alive[key] = None
         for key in alive:
-            self._record_sent(tracker, key, 0)  # so that a key that is deleted often stays cached
+            # Track the key although its row is not sent. After a script deletes it, the worker is
+            # then told that it is missing, and need not ask again.
+            self._record_sent(tracker, key, 0)
         yield (b"ALIVE", *alive)
         rest = ([*filterfalse(alive.__contains__, each)] for each in (keys, prefetch_keys))
         yield from self._fetched_rows(number, *rest)
@@ -293,7 +312,8 @@ class SentRows:
     def _block_row(self, key: bytes) -> Argv:
         block = self._store_blocks.get(key)
         if block is None:
-            # Otherwise the jobs that pass through a queue would add up to the cache limit.
+            # Stop counting a deleted block. Otherwise all the jobs that ever passed through a queue
+            # would add up to the cache limit.
             if (size_bytes := self._blocks.sizes.pop(key, None)) is not None:
                 self._size_bytes -= _ROW_OVERHEAD_BYTES + len(key) + size_bytes
             return (b"BLOCK", key)
@@ -317,7 +337,7 @@ class SentRows:
 
 
 def _answer_about_names(keys: Keyspace, question: Argv) -> Argv:
-    """Answer a question about a database's key names."""
+    """Answer the worker's COUNT, PAGE or RANDOM question, for DBSIZE, SCAN or RANDOMKEY."""
     match question:
         case [b"COUNT", *left_out]:
             return b"COUNT", b"%d" % (len(keys) - sum(map(keys.__contains__, left_out)))

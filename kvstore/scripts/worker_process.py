@@ -28,23 +28,27 @@ from kvstore.protocol.replies import Argv
 from kvstore.scripts.worker_protocol import PipeError, WorkerPipe
 from kvstore.version import VERSION
 
-# The default of busy-reply-threshold, after which Redis would accept SCRIPT KILL. A script has no
-# effect until it finishes, so here it can simply be killed. Operators can raise the setting.
-SCRIPT_S_MAX: Final = 5.0  # of CPU time
+# The default of busy-reply-threshold, in seconds of CPU time. After this time Redis starts to
+# accept SCRIPT KILL. Here the script is simply killed, because it has no effect until it finishes.
+# Operators can raise the setting.
+SCRIPT_S_MAX: Final = 5.0
 _FLUSH_ADVICE: Final = (
     "In 5 s a script can delete about 300,000 keys, or search a database of about a million. "
     "At such sizes, call SCAN from the client, and UNLINK each page"
 )
 # On a loaded machine, a script's wall time may be this multiple of its CPU limit.
 _WALL_TIME_FACTOR: Final = 12
-START_S_MAX: Final = 60.0  # for the worker to read a message and start the first script
+# How long the worker may take to read a message and start the first script.
+START_S_MAX: Final = 60.0
 _NO_STEP: Final = 0  # no step has started
 _PROGRESS_BYTES: Final = 64 * 1024  # the capacity of a pipe
 _STEP: Final = struct.Struct(">I")
 _POLL_S: Final = 0.1  # how often the server checks on a long-running script
-# The limit per message, and so on what a script batch reads or writes.
+# The largest message between server and worker. It also limits how much a script batch can read or
+# write.
 WORKER_MESSAGE_BYTES_MAX: Final = 512 * 1024 * 1024
-# Python, Lua's 128 MiB, and copies of what a script reads and writes.
+# The worker's address space must hold Python, Lua's 128 MiB, and copies of the data that a script
+# reads and writes.
 _ADDRESS_SPACE_BYTES: Final = 4 * 1024 * 1024 * 1024
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -54,7 +58,7 @@ MALFORMED_MESSAGE_ERRORS: Final = (KVError, LookupError, StopIteration, ValueErr
 
 
 class WorkerDiedError(KVError):
-    """The worker died during step ``number``. Nothing of its batch took effect."""
+    """The worker died during the batch's step ``number``. None of the batch's writes took effect."""
 
     def __init__(self, message: str, number: int) -> None:
         super().__init__(message)
@@ -77,7 +81,7 @@ class ScriptWorker:
         # it dies, the last step reported is to blame.
         progress, progress_fd = os.pipe()
         os.set_blocking(progress, False)
-        self._progress = open(progress, "rb", buffering=0)  # noqa: SIM115 - ``close`` does
+        self._progress = open(progress, "rb", buffering=0)  # noqa: SIM115 - closed in ``close``
         self._last_started = _NO_STEP
         self._kill_reason = ""  # set once the server has killed the worker
         fds = (theirs.fileno(), progress_fd)
@@ -132,7 +136,8 @@ class ScriptWorker:
                     # Continues in ``ScriptScheduler._on_results``.
                     on_results(message)
                     return
-                if message and message[0][0] == b"PROGRESS":  # ``on_wait`` must know of it
+                # Answer a progress report first, so that ``on_wait`` below takes it into account.
+                if message and message[0][0] == b"PROGRESS":
                     self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
                     message = ()
                 now_s = time.monotonic()
@@ -211,7 +216,10 @@ class ScriptWorker:
 
 
 def check_lupa() -> None:
-    """Raise BadRequestError unless ``lupa`` has Lua 5.1. Imports nothing: the server needs no Lua."""
+    """Raise BadRequestError unless ``lupa`` is installed and includes Lua 5.1.
+
+    This does not import ``lupa``, because the server process needs no Lua.
+    """
     package = find_spec("lupa")
     if package is None:
         raise BadRequestError(
@@ -231,7 +239,8 @@ def main() -> None:
     """Run script batches until the server closes the connection."""
     from kvstore.scripts.runner import ScriptRunner, StepRefusedError
 
-    # An upgrade replaces the files under a running server. 0.5.0 does not pass its version.
+    # An upgrade may have replaced the program's files while the server was running, so check that
+    # both have the same version. A server of version 0.5.0 passes no version at all.
     if sys.argv[4:] != [VERSION]:
         sys.exit(f"no scripts run until this node is restarted: {VERSION} has replaced its files")
     sock_fd, progress_fd = int(sys.argv[1]), int(sys.argv[2])
@@ -247,7 +256,8 @@ def main() -> None:
     def begin(step: int) -> None:
         os.write(progress_fd, _STEP.pack(step + 1))
 
-    # The server kills a script that takes too long. If the server dies, this thread does.
+    # The server kills a script that takes too long. If the server dies, this thread ends the worker
+    # instead.
     threading.Thread(
         target=_exit_on_hangup, args=(sock_fd,), name="script-watchdog", daemon=True
     ).start()
@@ -282,7 +292,8 @@ def _set_resource_limits() -> None:
         resource.RLIMIT_AS: _ADDRESS_SPACE_BYTES,
         resource.RLIMIT_CORE: 0,
         resource.RLIMIT_FSIZE: 0,
-        resource.RLIMIT_NOFILE: 1,  # stdin. With 0, a poll fails when it resumes after SIGSTOP.
+        # Allow only stdin. With a limit of 0, a poll would fail when it resumes after SIGSTOP.
+        resource.RLIMIT_NOFILE: 1,
         resource.RLIMIT_NPROC: 0,
     }
     # On Linux, make the OOM killer choose the worker rather than the server.

@@ -3,11 +3,12 @@
 Commands run on the copy as they do on the store, and missing rows are fetched from the server.
 ``kvstore/scripts/worker_cache_sync.py`` is the server's side, which keeps the copy consistent.
 
-KEYS, SCAN and DEL fetch no values. They only learn which keys are alive, which holds for one batch,
-because time stands still in it.
+KEYS, SCAN and DEL fetch no values. They only learn which keys are *alive*: present and not expired.
+That answer is valid until the batch ends, because the time does not advance during a batch.
 
-Keys stay open from one batch to the next (``kvstore/data/engine/open_keys.py``). An open key notices
-a new record by itself, but not a new block. So all are closed when a block is loaded or discarded.
+Decoded collections (``kvstore/data/engine/open_keys.py``) stay cached from one batch to the next.
+Such an *open key* detects that its record was replaced, but not that one of its blocks was. So all
+open keys are dropped whenever a block is loaded or discarded.
 """
 
 from __future__ import annotations
@@ -49,17 +50,21 @@ from kvstore.version import BLOCKS_LEVEL, COMPACT_KEYS_LEVEL
 # Sends a query to the server and returns the answer.
 QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
 
-_BLOCK_KEY_BYTES: Final = 16  # the block keys of a long string have a different length
+# The length of a collection's block key. The block keys of a long string have a different length.
+_BLOCK_KEY_BYTES: Final = 16
 
-_PREFETCH_MISSES_MAX: Final = 10  # a command that misses more keys makes a large query anyway
+# A command that misses more keys than this prefetches nothing, because its query is large already.
+_PREFETCH_MISSES_MAX: Final = 10
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
 _SCALARS: Final = frozenset((bytes, int, type(None)))  # the types of most replies
 _PEEK_MAX: Final = 64  # queue elements to peek at after a pop
 _PREFETCH_BLOCKS_MAX: Final = 64
 _PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
-_QUERY_COST: Final = 100  # key names that are fetched in the time of a round trip
-_ALL_NAMES: Final = 2**62  # more than any database has
-# A script reports its progress after so many deletions, which take about 5 ms. Scanned keys count too.
+# The cost of one round trip, as the number of key names that can be fetched in the same time.
+_QUERY_COST: Final = 100
+_ALL_NAMES: Final = 2**62  # a cost so high that the server always sends all key names
+# A script reports progress to the server after this many deletions, which take about 5 ms. Keys
+# that SCAN returns after a deletion count too.
 DELETIONS_PER_REPORT: Final = 500
 
 
@@ -87,7 +92,10 @@ class WorkerState:
         return keys
 
     def limit_growth(self, headroom_bytes: int | None) -> None:
-        """Let the next scripts create this much; None: any amount. The copy counts only changes."""
+        """Limit how many bytes the next scripts may create. None means no limit.
+
+        The memory counters are reset to 0, so that they measure only the scripts' changes.
+        """
         if headroom_bytes is None:
             self._blocks.memory_guard.bytes_max = 0
             return
@@ -139,7 +147,7 @@ class WorkerState:
 class _WorkerDatabases(Databases["WorkerKeyspace"]):
     """The server's databases, plus any that scripts have selected."""
 
-    numbers: Sequence[int] = ()  # the databases that the server has
+    numbers: Sequence[int] = ()  # the numbers of the server's non-empty databases
 
     def __iter__(self) -> Iterator[WorkerKeyspace]:
         return (self[number] for number in sorted({*self.numbers, *self._made}))
@@ -154,14 +162,18 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
 
 
 class _ChangedRows(DirtyTracker[bytes]):
-    """The rows that the scripts of a batch have changed. No save, observer or client waits for them."""
+    """The rows that the scripts of a batch have changed.
+
+    Unlike the store's tracker, it only collects keys: the worker saves nothing and has no clients
+    to notify.
+    """
 
     def touch(self, key: bytes) -> bool:
         self._keys[key] = None
-        return False  # so that nobody counts its size
+        return False  # False tells the caller not to count the row's size
 
     def take(self) -> tuple[set[bytes], bool]:
-        """Return the keys of the changed rows and whether all rows were replaced, and forget both."""
+        """Return and reset the keys of the changed rows, and whether the whole table was replaced."""
         changes = set(self._keys), self._cleared
         self._keys, self._dropped, self._replacement, self._cleared = {}, [], None, False
         return changes
@@ -176,8 +188,8 @@ class WorkerBlocks(Blocks):
         super().__init__(BLOCK_TABLE)
         self.dirty = self._changed = _ChangedRows(Table.KEY, BLOCK_TABLE)
         self._query_server = query_server
-        # The indexes of the blocks fetched last. A command that continues from there gets a larger
-        # fetch. Never empty.
+        # The positions in their directory of the blocks fetched last. If a command next reads an
+        # adjacent block, it is scanning, and gets a larger fetch. The range is never empty.
         self._last_fetched = range(-1, 0)
         # The number of single-block fetches, by collection id.
         self._fetch_counts: Counter[int] = Counter()
@@ -185,10 +197,12 @@ class WorkerBlocks(Blocks):
         # Blocks whose changes were discarded. They are refetched to repair their collections'
         # directories.
         self._to_refetch: list[bytes] = []
-        # By id, for the values whose size was asked for: their size minus their ``memory_bytes``
-        # here, which follows only the scripts' changes.
+        # For each value whose size a script has asked for, by id: its true size minus its local
+        # ``memory_bytes``. The local counter tracks only the scripts' changes, so the sum of the
+        # two is the current size.
         self._size_offsets: dict[int, int] = {}
-        # By block key, as the server sent them last. They find a deleted block in its directory.
+        # The boundary of each block as the server last sent it, by block key. When a block is
+        # deleted, its boundary is needed to find it in its directory.
         self._boundaries: dict[bytes, bytes] = {}
 
     # ---- Between batches ----
@@ -214,7 +228,10 @@ class WorkerBlocks(Blocks):
                 self._to_refetch.append(key)
 
     def refetch_discarded(self) -> None:
-        """Refetch the blocks that scripts changed in an entry that never reached the log."""
+        """Refetch the blocks that scripts have changed and that the server has not resent.
+
+        This happens when the scripts' writes were never applied to the store.
+        """
         keys, self._to_refetch = self._to_refetch, []
         if not keys:
             return
@@ -289,10 +306,12 @@ class WorkerBlocks(Blocks):
                     ] = block[0]
 
     def _keys_to_fetch(self, directory: BlockDirectory, at: int) -> Iterable[bytes]:
-        """Return the key of a block, and the keys of blocks to prefetch with it.
+        """Return the key of the block at position ``at``, and the keys of blocks to prefetch with
+        it.
 
-        A sequential scan prefetches the next blocks. Random access prefetches more with each miss:
-        such scripts end up needing every block, and a fetch costs as much as a short script.
+        A sequential scan prefetches the next blocks. Random access prefetches more blocks with each
+        miss, because such scripts tend to need every block in the end, and a fetch costs as much as
+        a short script.
         """
         keys, asked = directory.keys, self._last_fetched
         ahead = 2 * len(asked)
@@ -327,7 +346,7 @@ class WorkerBlocks(Blocks):
 
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         if directory.id in self._size_offsets:
-            self._fetch_missing(directory.keys[start:stop])  # for their sizes
+            self._fetch_missing(directory.keys[start:stop])  # their sizes must be subtracted below
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
             if (block := directory.blocks.pop(key, None)) is not None:
@@ -422,19 +441,24 @@ class WorkerKeyspace(Keyspace):
         self._worker_blocks = blocks
         self._query_server = query_server
         self._prefetcher = prefetcher
-        self._server_database = number  # its number on the server, which differs after SWAPDB
+        # the database's number on the server; a script's SWAPDB changes it
+        self._server_database = number
         self._known: set[bytes] = set()  # keys whose value, or absence, is cached
         # Whether all key names are cached. Keys outside ``_known`` then hold a placeholder.
         self._has_names = False
-        # Of those names, the ones that may have expired. Only their rows can tell.
+        # The cached names whose keys may have expired. Their rows must be fetched to find out.
         self._expiry_candidates: set[bytes] = set()
-        # Keys that the server has called alive in this batch, without their rows. An entry counts
-        # until its key is in ``_known``. It has the pattern that predicted the key, or else None.
+        # Keys that the server has reported as alive in this batch, without sending their rows. An
+        # entry is ignored once its key is in ``_known``. The value is the access pattern that
+        # prefetched the key, or None.
         self._alive: dict[bytes, AccessPattern | None] = {}
-        self._has_deleted = False  # in this batch, a key that the deleting script has not written
-        self._scanned_to = 0  # the position up to which SCAN has counted as progress in this batch
+        # Whether a script of this batch has deleted a key that it had not written itself.
+        self._has_deleted = False
+        # The SCAN cursor up to which pages have counted as progress in this batch.
+        self._scanned_to = 0
         self._keys_until_report = DELETIONS_PER_REPORT
-        # What this batch's queries about the names have cost, as a number of names.
+        # The total cost of this batch's queries for DBSIZE, SCAN and RANDOMKEY. The unit is the
+        # time to fetch one key name.
         self._names_cost = 0
         # Prefetched rows that no script has used yet, each with the pattern that predicted it.
         self._prefetched: dict[bytes, tuple[AccessPattern, Argv]] = {}
@@ -457,7 +481,9 @@ class WorkerKeyspace(Keyspace):
         for key in changed - resent:
             self.load_row(key, ())
             self._known.discard(key)
-            self.blocks.open_keys.pop(key, None)  # or it might pass for a missing key
+            # Drop the decoded collection too. Otherwise the key could be mistaken for a missing
+            # key.
+            self.blocks.open_keys.pop(key, None)
         return True
 
     def load_row(self, key: bytes, row: Argv) -> None:
@@ -465,7 +491,7 @@ class WorkerKeyspace(Keyspace):
         self._known.add(key)
         self._prefetched.pop(key, None)
         if row == self._table.stored(key):
-            return  # most often a script has made the same change here
+            return  # the usual cause is that a script has made the same change here
         if row:
             self._store_row(*self._table.decode(key, *row))
         elif key in self._table:
@@ -474,13 +500,19 @@ class WorkerKeyspace(Keyspace):
     # ---- Fetching ----
 
     def _ensure_cached(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
-        """Put each key into ``_known``. Without ``needs_values``, ``_alive`` will do as well."""
+        """Fetch those of the keys that are not cached yet.
+
+        If ``needs_values`` is False, it is enough to know that a key is alive, so its row may not
+        be fetched.
+        """
         missing, known, ahead = [], self._known, self._prefetched
         for key in keys:
             if key in known or (not needs_values and key in self._alive):
                 continue
             if self._has_names and key not in self._table:
-                self.load_row(key, ())  # ``update`` may create it, and a fetch would undo that
+                # The key does not exist. Record that now, because the command may create the key,
+                # and a later fetch would undo that.
+                self.load_row(key, ())
                 continue
             if key not in ahead:
                 if needs_values or not self._has_names or key in self._expiry_candidates:
@@ -501,9 +533,11 @@ class WorkerKeyspace(Keyspace):
             )
 
     def _with_listed_keys(self, missing: Sequence[bytes]) -> Sequence[bytes]:
-        """If KEYS or SCAN has listed one of these keys, add the other keys that they have listed.
+        """Return the keys to fetch: ``missing``, and possibly all other keys that KEYS or SCAN
+        listed.
 
-        A script that reads one of them will probably read all, and maybe in an unpredictable order.
+        The listed keys are added if one of them is in ``missing``. A script that reads one listed
+        key will probably read them all, and maybe in an unpredictable order.
         """
         if not any(key in self._alive and self._alive[key] is None for key in missing):
             return missing
@@ -568,14 +602,18 @@ class WorkerKeyspace(Keyspace):
         context.local.hits, context.local.misses = counters
 
     def _ask_about_names(self, *question: bytes) -> Argv | None:
-        """Return the server's answer to a question about the key names; None if all are cached now.
+        """Ask the server a COUNT, PAGE or RANDOM question about the key names, and return the
+        answer.
 
-        Without a question, the server sends all names. It also does once this batch's questions
-        have cost as much as that, so a script that scans everything makes few round trips.
+        Return None if all names are cached after the call, so that the caller can answer locally.
+        The server sends all names if there is no question, or once this batch's questions have cost
+        as much as sending all names. So a script that scans everything makes few round trips.
         """
         if self._has_names:
             return None
-        self._keys_until_report = 0  # a listing earns no time, so the next deletion must report
+        # Listing keys uses up the time for which other writes wait, and does not extend it. So
+        # report the next deletion at once.
+        self._keys_until_report = 0
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
         numbers = self.context.now_ms, self._server_database, self._names_cost
         query = b"NAMES", *(b"%d" % number for number in numbers), *question
@@ -601,7 +639,8 @@ class WorkerKeyspace(Keyspace):
     def get(self, key: bytes) -> Value | None:
         if key not in self._known:
             self._ensure_cached((key,))
-        return Keyspace.get(self, key)  # every command passes here, and ``super`` is slow
+        # Every command calls this method, so avoid the cost of ``super()``.
+        return Keyspace.get(self, key)
 
     def exists(self, key: bytes) -> bool:
         return (key in self._alive and key not in self._known) or self.get(key) is not None
@@ -611,7 +650,9 @@ class WorkerKeyspace(Keyspace):
 
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         page, end = self._fetch_page(position, keys_min)
-        if self._has_deleted and position >= self._scanned_to:  # a loop could scan for ever
+        # Only the first pass of SCAN counts as progress, because an endless loop could scan
+        # forever.
+        if self._has_deleted and position >= self._scanned_to:
             self._scanned_to = end or POSITIONS
             self._count_progress(len(page))
         return page, end
@@ -630,10 +671,10 @@ class WorkerKeyspace(Keyspace):
         return super().random_key(below) if answer is None else next(iter(answer), None)
 
     def report_expired(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
-        """Fetch all keys of a multi-key read in one query.
+        """Fetch all keys of a multi-key read in one query, and delete the expired ones.
 
-        Expired keys are deleted immediately, because not every command would ``get`` them and so
-        report them.
+        They are deleted here because not every command calls ``get``, which would delete them
+        otherwise.
         """
         keys = list(keys)
         if self._has_names and not needs_values:  # KEYS or SCAN, which may list very many
@@ -675,13 +716,18 @@ class WorkerKeyspace(Keyspace):
             else:
                 is_older = self.version(key) < self.context.next_revision
                 self.delete(key)
-                if is_older:  # a loop could delete its own keys for ever
+                # Only keys that existed before the request count as progress, because an endless
+                # loop could create and delete its own keys forever.
+                if is_older:
                     self._count_deletion()
             count += 1
         return count
 
     def _delete_without_row(self, key: bytes) -> None:
-        """Delete a key of ``_alive``. As in ``put``, cached blocks stay until the store drops them."""
+        """Delete a key that is known to be alive, without fetching its row.
+
+        Any cached blocks of its value stay until the server reports their deletion.
+        """
         if (walk := self._alive.pop(key)) is not None:
             walk.used += 1
         self._known.add(key)
@@ -696,7 +742,11 @@ class WorkerKeyspace(Keyspace):
         self._count_progress(1)
 
     def _count_progress(self, keys_count: int) -> None:
-        """Report progress now and then: see rule 8 in ``kvstore/scripts/scheduler.py``."""
+        """Count deleted or scanned keys, and report progress to the server at regular intervals.
+
+        A report lets the script run longer undisturbed (rule 8 in
+        ``kvstore/scripts/scheduler.py``).
+        """
         self._keys_until_report -= keys_count
         if self._keys_until_report <= 0:
             self._keys_until_report = DELETIONS_PER_REPORT
@@ -717,7 +767,9 @@ class WorkerKeyspace(Keyspace):
             other._expiry_candidates,
             self._expiry_candidates,
         )
-        self._names_cost = other._names_cost = _ALL_NAMES  # the changed keys are no longer listed
+        # Make the next question fetch all names. The server's answers would have to be corrected
+        # for the changed keys, and the swap has lost track of those.
+        self._names_cost = other._names_cost = _ALL_NAMES
         self._server_database, other._server_database = (
             other._server_database,
             self._server_database,

@@ -1,4 +1,7 @@
-"""The gate that holds other writes during a script batch: rule 2 in ``kvstore/scripts/scheduler.py``."""
+"""The write gate: holds other writes back while a script batch runs, so they cause no conflict.
+
+See rule 2 in ``kvstore/scripts/scheduler.py``.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ class WriteGate:
             return self.is_closed
 
     def holds_back_loop(self) -> bool:
-        """Whether the event loop must keep its queued writes. If so, ``open`` wakes it."""
+        """Whether the event loop must hold back its queued writes. If so, ``open`` will wake the
+        loop.
+        """
         if not self.is_closed:
             return False
         with self._lock:
