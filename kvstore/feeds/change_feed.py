@@ -1,17 +1,17 @@
 """The change feed behind FOLLOW: streams key changes to watchers.
 
-Rule 1: a watcher gets each change after its *revision* exactly once, in log order. Revisions are
-the same on all nodes, so it can resume on another node.
+Rule 1: a watcher starts at a *revision*, the store's counter of writes. It gets each later change
+exactly once, in log order. Revisions are the same on all nodes, so it can resume on another node.
 Rule 2: each node notifies its own watchers of what it has applied. The primary does no work for
 other nodes' watchers.
-Rule 3: nothing waits for a watcher. One that does not accept a message immediately is *behind*, and
-is fed from the recent changes as its buffer drains. So slow watchers need no memory. If a change
-that it needs has been dropped, its connection is closed.
+Rule 3: nothing waits for a watcher. A watcher that does not accept a message immediately is
+*behind*. As its output buffer drains, it is fed from the history of recent changes, so slow watchers
+need no memory of their own. If the history has dropped a change that it needs, it is disconnected.
 Rule 4: watchers get progress notifications even if their keys do not change, so that they can
 resume from a recent revision.
 
-The apply thread only checks whether any watcher may match. Everything else runs on the thread
-``change-feed``, which starts with the first watcher.
+The apply thread only records the changes, and checks whether any watcher may match. Everything else
+runs on the thread ``change-feed``, which starts with the first watcher.
 """
 
 from __future__ import annotations
@@ -47,14 +47,15 @@ from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 log = logging.getLogger(__name__)
 
 CHANGE_OVERHEAD_BYTES: Final = 200
-# A longer value is omitted: the watcher can read it.
+# A longer value is left out of a change message. The watcher can fetch it with GET.
 WATCHED_VALUE_BYTES_MAX: Final = 1024 * 1024
 # If a database with more keys is flushed, watchers must reload everything.
 EMPTIED_MAX: Final = 10_000
 PROGRESS_INTERVAL_S: Final = 5.0  # between progress notifications
-FINAL_PROGRESS_WAIT_S: Final = 1.0  # how long a stopping node waits for the last ones
+# How long a stopping node waits for the final progress notifications to be sent.
+FINAL_PROGRESS_WAIT_S: Final = 1.0
 LAG_CHECK_S: Final = 1.0  # how often to check whether a lagging watcher has missed changes
-# The size of one catch-up page.
+# The limits for one page of changes, which a lagging watcher gets at a time.
 PAGE_ITEMS: Final = 500
 PAGE_BYTES: Final = 64 * 1024
 
@@ -84,19 +85,22 @@ class Watcher:
         # Held for each message, so that none is sent after ``close``.
         self._lock = threading.Lock()
         self.is_closed = False
-        # These belong to ``change-feed``.
+        # The next two fields are used only by the thread ``change-feed`` once the watcher is added.
         self.is_behind = True
-        self.revision = 0  # while behind: the last revision that it has received
+        self.revision = 0  # the last revision sent to the watcher; valid only while it is behind
 
     def wants_change(self, change: Change) -> bool:
         return change[0] == self.database and self.watches(change[1])
 
     def watches(self, key: bytes) -> bool:
-        """Whether a key in its database matches a pattern and is readable by its user."""
+        """Whether a key matches one of the watcher's patterns, and the watcher's user may read it."""
         return any(matches(key) for matches in self.patterns.values()) and self.may_read(key)
 
     def may_match(self, item: Item) -> bool:
-        """A quick filter for raw SETs. False means that the item has nothing for this watcher."""
+        """Return False if a history item certainly has nothing for this watcher.
+
+        This is a cheap filter that avoids parsing items of raw SET commands.
+        """
         return isinstance(item, tuple) or any(start in item for start in self._prefixes)
 
     def push(self, message: bytes) -> None:
@@ -116,28 +120,31 @@ class ChangeFeed(ApplyObserver):
 
     def __init__(self, machine: StoreMachine, recent_bytes_max: int) -> None:
         self._machine = machine
-        # Guards the next fields. Taken under the store lock, so it covers in-memory work only.
+        # Guards the next fields. It is taken under the store lock, so hold it only for in-memory
+        # work.
         self._lock = threading.Lock()
         self._recent = RecentChanges(machine.store.revision, recent_bytes_max)
         # Changed by ``change-feed`` alone, which may therefore read it without the lock.
         self._index: defaultdict[int, WatchIndex[Watcher]] = defaultdict(WatchIndex)
-        # Watched changes since the last iteration. None: they overflowed, so use ``_recent``.
+        # The changes to watched keys since the last dispatch. None means that the list has
+        # overflowed, and that the watchers must catch up from ``_recent``.
         self._pending: list[tuple[int, Item]] | None = []
         self._is_running = False
         # Watchers to add to the index, or to remove if closed. Any thread may append.
         self._index_updates: deque[Watcher] = deque()
-        # See ``send_final_progress``; guarded by the lock.
+        # Set by ``send_final_progress``, which waits for this event. Guarded by the lock.
         self._final_progress: threading.Event | None = None
         self._wake = threading.Event()
         # ---- Thread that applies entries ----
         self._keeps_changes = machine.store.keeps_changes
-        self._touched: dict[tuple[int, bytes], None] = {}  # by the current write
+        # the keys that the current write has changed
+        self._touched: dict[tuple[int, bytes], None] = {}
         self._emptied: set[int] = set()
         self._has_overflowed = False  # too many keys were flushed to report them
         # ---- Thread change-feed ----
         self._watchers: dict[Watcher, None] = {}
         self._behind: dict[Watcher, None] = {}
-        self._end = 0  # the revision that all other watchers have reached
+        self._end = 0  # the revision that all watchers not in ``_behind`` have reached
         # When each watcher's next progress notification is due.
         self._progress_due: deque[tuple[float, Watcher]] = deque()
         machine.add_observer(self)
@@ -149,9 +156,11 @@ class ChangeFeed(ApplyObserver):
         self._recent.bytes_max = recent_bytes_max
 
     def start_revision(self, since: int | None) -> int:
-        """Validate and return the revision that a watcher starts after. None means now.
+        """Validate and return the revision after which a watcher starts. None means the current
+        one.
 
-        This node must have caught up. Raises ChangesGoneError.
+        The caller must have passed a read barrier. Raises ChangesGoneError if the history does not
+        cover the revision.
         """
         with self._lock:
             if since is None:
@@ -161,8 +170,10 @@ class ChangeFeed(ApplyObserver):
             return since
 
     def initial_snapshot(self, watcher: Watcher, revision: int, now_ms: int) -> Iterator[bytes]:
-        """Yield messages with the current values of the watched keys, except those changed after
-        ``revision``.
+        """Yield messages with the current values of the watched keys.
+
+        Keys that have changed after ``revision`` are left out, because the watcher gets those as
+        changes.
         """
         machine, number = self._machine, watcher.database
         names = [*watcher.patterns]
@@ -195,7 +206,7 @@ class ChangeFeed(ApplyObserver):
 
     @property
     def has_watchers(self) -> bool:
-        """Whether any watcher is here. One that has just left may still count."""
+        """Whether this node has any watcher. A watcher that has just left may still be counted."""
         with self._lock:
             return bool(self._index_updates or self._watchers)
 
@@ -206,7 +217,8 @@ class ChangeFeed(ApplyObserver):
     def send_final_progress(self) -> None:
         """Send all watchers a progress notification before this node stops.
 
-        Other nodes may lack older changes: in a rolling restart, each has only seconds of history.
+        They can then resume elsewhere from a recent revision. That matters in a rolling restart,
+        where the other nodes may have only seconds of history.
         """
         done = threading.Event()
         with self._lock:
@@ -223,7 +235,10 @@ class ChangeFeed(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        """Whether the state says that changes are kept: so all nodes start at one command."""
+        """Whether this node must record changes.
+
+        The replicated state decides that, so all nodes begin their history at the same command.
+        """
         if self._machine.store.keeps_changes and not self._keeps_changes:
             self._keeps_changes = True
             self.on_state_replaced()
@@ -245,7 +260,9 @@ class ChangeFeed(ApplyObserver):
     def on_write_end(self) -> None:
         if not (self._touched or self._emptied):
             return
-        for number in [*self._emptied]:  # they may have new keys by now
+        # Also record the keys that these databases have now. SWAPDB or later commands may have
+        # filled them.
+        for number in [*self._emptied]:
             self._record_database_flush(number, self._machine.store.databases[number])
         touched, emptied, has_overflowed = self._touched, self._emptied, self._has_overflowed
         self._touched, self._emptied, self._has_overflowed = {}, set(), False
@@ -290,7 +307,8 @@ class ChangeFeed(ApplyObserver):
             row = keys.row(key)
             if row is None:
                 changes.append((number, key, revision, DELETED_TYPE, None))
-            # Stream consumer activity changes no version. A swapped key keeps its version.
+            # Report only keys whose version has changed, which excludes the activity of stream
+            # consumers. After SWAPDB, report all keys, because they keep their versions.
             elif row[1] > before or number in emptied:
                 kind, value = _type_and_value(keys, row[3])
                 changes.append((number, key, row[1], kind, value))
@@ -309,7 +327,8 @@ class ChangeFeed(ApplyObserver):
     def _enqueue_change_locked(self, revision: int, item: Item) -> None:
         if self._pending is not None:
             self._pending.append((revision, item))
-            # Don't retain what the history has dropped.
+            # If the history has dropped the oldest pending change, drop the list too, so that it
+            # can't grow without limit.
             if self._pending[0][0] <= self._recent.begin:
                 self._pending = None
 
@@ -320,7 +339,8 @@ class ChangeFeed(ApplyObserver):
             while True:
                 self._wake.wait(self._dispatch())
                 self._wake.clear()
-        finally:  # a bug: don't leave watchers waiting
+        # Only a bug ends the loop. Disconnect the watchers, so that they don't wait forever.
+        finally:
             with self._lock:
                 self._is_running = False
             for watcher in self._watchers:
@@ -406,7 +426,7 @@ class ChangeFeed(ApplyObserver):
         size_bytes = 0
         has_all = len(items) < PAGE_ITEMS
         for last, item in items:
-            if last > self._end:  # it will arrive through ``_pending``
+            if last > self._end:  # this change is still in ``_pending``, and is sent from there
                 has_all = True
                 break
             if size_bytes > PAGE_BYTES:

@@ -23,9 +23,13 @@ from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_nonblocking_macos
 
 _FINAL_ACK_POLL_S = 0.01
-_TLS_EXPANSION_MAX = 32  # of the shortest reply, in a record of its own
-_SIOCOUTQNSD = 0x894B  # on Linux: how many bytes were never transmitted
-_UNACKED_OFFSET = 32  # in macOS's TCP_INFO: how many bytes the other host does not have yet
+# The largest factor by which TLS can grow output. The worst case is the shortest reply in a TLS
+# record of its own.
+_TLS_EXPANSION_MAX = 32
+# The ioctl on Linux that returns how many queued bytes were never transmitted.
+_SIOCOUTQNSD = 0x894B
+# The offset, in macOS's TCP_INFO, of the number of bytes that the other host has not acknowledged.
+_UNACKED_OFFSET = 32
 _CLOSED = 7 if IS_LINUX else 0  # the TCP state after a reset or a timeout
 _CLOSE_WAIT = 5  # a state on macOS: only the other side has closed its direction
 
@@ -40,7 +44,7 @@ def wait_readable(sock: socket.socket, within_s: float) -> bool:
 
 
 def sleep_unless_disconnected(sock: socket.socket, duration_s: float) -> bool:
-    """Wait for ``duration_s``. False if both directions have closed meanwhile."""
+    """Sleep for ``duration_s``. Return False if the connection has closed in both directions."""
     if IS_LINUX:
         watch = select.poll()
         watch.register(sock, 0)  # hangups are always reported
@@ -56,11 +60,16 @@ def reset_on_close(sock: socket.socket) -> None:
     set_option(sock, socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-# ---- Whether a reply has arrived. ``later_bytes`` of other output have followed it ---------------
+# ---- Whether a reply has reached the client ------------------------------------------------------
 
 
 def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
-    """How much has certainly not arrived, up to the end of a reply. Infinite if the socket is closed."""
+    """Return how many bytes, up to the end of a reply, have certainly not reached the client's
+    host.
+
+    ``later_bytes`` is how much was sent after the reply. The result is infinite if the socket is
+    closed.
+    """
     try:
         return max(0, _unacked_bytes(sock) - _later_bytes_in_kernel(sock, later_bytes))
     except (OSError, ValueError):
@@ -68,18 +77,25 @@ def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
 
 
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
-    """Whether the client's host has acknowledged a reply. On a Unix socket: the client has read it.
+    """Whether the client's host has acknowledged a reply. On a Unix socket: whether it was read.
 
-    Where the later output hides that, or the kernel does not tell, the answer is yes.
+    ``later_bytes`` is how much was sent after the reply. In doubt the answer is True: if the
+    kernel's counters can't tell the reply from the later output, or if the kernel has no such
+    counters.
     """
     if bytes_in_transit(sock, later_bytes):
         return False
-    # Closing a Unix socket empties its queue too.
+    # A Unix socket's queue is also emptied when the client closes it, which does not mean that the
+    # reply was read.
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
 def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
-    """Like ``has_arrived``, but no while the overhead of later TLS records may hide the reply."""
+    """Like ``has_arrived``, but False in doubt if TLS is used.
+
+    The kernel counts encrypted bytes, so it is unknown exactly how many of them belong to the
+    ``later_bytes`` that were sent after the reply.
+    """
     if not isinstance(sock, TlsSocket):
         return has_arrived(sock, later_bytes)
     try:
@@ -89,10 +105,10 @@ def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
 
 
 def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
-    """Wait until a reply has arrived, or never will. Returns whether the client's host sent a reset.
+    """Wait until a reply has arrived, or never will. Return whether the client's host sent a reset.
 
-    It gives up after FINAL_ACK_WAIT_S without progress. A reset after a FIN does not count: that
-    FIN has acknowledged all that the client had.
+    The wait ends after FINAL_ACK_WAIT_S without progress. A reset that follows a FIN does not
+    count, because the FIN has already acknowledged everything that the client received.
     """
     least_bytes, deadline = math.inf, RealDeadline(FINAL_ACK_WAIT_S)
     try:
@@ -108,22 +124,29 @@ def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
 
 
 def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> bool:
-    """Whether the client of a connection that has ended has certainly not read a reply."""
-    if sock.family == socket.AF_UNIX:  # here a reset does mean that the last output is unread
+    """Whether the client certainly has not read a reply. The connection must have ended.
+
+    ``later_bytes`` is how much was sent after the reply.
+    """
+    # On a Unix socket, unlike TCP, a reset does mean that the last output is unread.
+    if sock.family == socket.AF_UNIX:
         return was_reset and not later_bytes
-    # A host that was silent before its reset has delayed no acknowledgment.
+    # A missing acknowledgment proves the loss if there was no reset. It also does if the host had
+    # stopped answering before its reset, because then no acknowledgment was merely delayed.
     if not was_reset or unanswered_count(sock):
         return not has_arrived(sock, later_bytes)
     # A reset acknowledges nothing, and may overtake a delayed acknowledgment. Some libraries close
-    # every connection with one. So only bytes that never left prove anything.
+    # every connection with a reset. So the reply is certainly lost only if part of it was never
+    # transmitted.
     return IS_LINUX and _ioctl(sock, _SIOCOUTQNSD) > _later_bytes_in_kernel(sock, later_bytes)
 
 
 def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
-    """The most that the kernel's counters may show for so much output."""
-    if sock.family == socket.AF_UNIX:  # they count whole buffers
+    """Return the most that ``later_bytes`` of output can add to the kernel's count of queued bytes."""
+    if sock.family == socket.AF_UNIX:  # Unix sockets count whole buffers, so there is no bound
         return math.inf if later_bytes else 0
-    # A silent host does not get the benefit of the doubt, which would lose its job.
+    # Allow for TLS overhead, unless the host has stopped answering. A generous bound makes a reply
+    # count as arrived, which would lose the job of a worker that is gone.
     is_in_doubt = later_bytes and isinstance(sock, TlsSocket) and not is_silent(sock)
     expansion = _TLS_EXPANSION_MAX if is_in_doubt else 1
     return later_bytes * expansion + 1  # a FIN counts as a byte
@@ -133,7 +156,7 @@ def _unacked_bytes(sock: socket.socket) -> int:
     if IS_LINUX:
         return _ioctl(sock, termios.TIOCOUTQ)
     if sock.family == socket.AF_UNIX:
-        return 0  # macOS does not tell
+        return 0  # macOS has no such counter for Unix sockets
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _UNACKED_OFFSET + 4)
         return int.from_bytes(info[_UNACKED_OFFSET:], sys.byteorder)
@@ -149,7 +172,12 @@ def _ioctl(sock: socket.socket, request: int) -> int:
 
 
 def _zero_unless_closed(error: OSError) -> int:
-    """The count of a kernel that does not tell. Any other would have each job delivered again."""
+    """Handle a failed query for queued bytes: raise if the socket is closed, and otherwise return
+    0.
+
+    So a kernel without the counter reports everything as arrived. Any other result would make every
+    popped element count as undelivered, and be delivered again.
+    """
     if error.errno == errno.EBADF:
         raise error
     return 0
@@ -159,16 +187,17 @@ def _zero_unless_closed(error: OSError) -> int:
 
 
 def send_nonblocking_without_gil(sock: socket.socket, data: memoryview) -> int:
-    """Like ``send_nonblocking``, but releases the interpreter lock, for longer data."""
+    """Like ``send_nonblocking``, but release the GIL during the call. Use this for longer data."""
     if not IS_LINUX and sock.__class__ is not TlsSocket:
         return send_nonblocking_macos(sock, data)
     return sock.send(data, DONT_WAIT)
 
 
 def receive_some(sock: socket.socket, bytes_max: int) -> bytes:
-    """Wait until something has arrived, and take it all: nothing is left that no poll would see.
+    """Wait for data and return it, or b"" at the end of the stream. Raises OSError.
 
-    b"" is the end. Raises OSError.
+    With TLS, this returns all decrypted data, even beyond ``bytes_max``. A poll of the socket would
+    not report data that is left in the TLS buffer.
     """
     if isinstance(sock, TlsSocket):
         return sock.recv_all(may_wait=True)

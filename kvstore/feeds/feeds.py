@@ -48,8 +48,8 @@ class Feeds(ApplyObserver):
         self.pubsub = PubSub(lock)
         self.handover = SubscriberHandover(node, machine, self.pubsub, lock, recent_bytes_max)
         self._clock = node.clock
-        self._deferred_count = 0  # of the messages since the last flush
-        self._delay_s = 0.0  # how long the next message waits for others
+        self._deferred_count = 0  # the number of messages deferred since the last flush
+        self._delay_s = 0.0  # how long the next message waits for others to share its flush
         self._next_flush_s = 0.0  # the earliest time for a flush
         self._after_flush: list[Callable[[], None]] = []
         self.step = Step(node.loop, self._flush_if_due)
@@ -57,7 +57,8 @@ class Feeds(ApplyObserver):
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
         machine.add_observer(self)
-        # A snapshot may change the classes. This hook sees the old ones, and ``on_applied`` the new.
+        # Installing a snapshot may change which classes of keyspace events are published. This hook
+        # disconnects the subscribers of the old classes, and ``on_applied`` those of the new ones.
         machine.local.system_key_hooks.add(self.disconnect_event_subscribers)
 
     def publish(self, argv: Argv, *, defer: bool = False) -> int:
@@ -83,7 +84,11 @@ class Feeds(ApplyObserver):
         source: bytes = b"",
         number: bytes = b"",
     ) -> None:
-        """Deliver a message that was published on another node. Below level 11 it has no source."""
+        """Deliver a message that was published on another node.
+
+        ``source`` and ``number`` identify it in the message backlog. They are empty below cluster
+        level 11.
+        """
         record = None
         if source and self.handover.is_recording:
             record = self._recorder(source, int(number), (kind, channel, message))
@@ -100,14 +105,15 @@ class Feeds(ApplyObserver):
         return self._deferred_count > 0
 
     def call_after_flush(self, call: Callable[[], None]) -> None:
-        """Call this once the deferred messages have left. Thread ``raft-loop``."""
+        """Call ``call`` after the deferred messages have been flushed. Thread ``raft-loop``."""
         self._after_flush.append(call)
 
     def _flush_if_due(self) -> None:
         """Flush the deferred messages, or set the timer for that. Thread ``raft-loop``.
 
-        A flush costs a system call per subscriber, however many messages it has. So after a flush of
-        several messages, the next message waits for others for as long as that flush took.
+        A flush costs one system call per subscriber, however many messages it carries. So under
+        load, messages are batched: after a flush of several messages, the next flush is delayed by
+        as long as that one took.
         """
         if not self._deferred_count:
             return
@@ -128,7 +134,9 @@ class Feeds(ApplyObserver):
             call()
 
     def drain(self) -> None:
-        """Before a stop, wait briefly until the published messages have left for slow peers."""
+        """Before this node stops, wait briefly until published messages have been sent to all
+        peers.
+        """
         never = threading.Event()
         deadline_s = self._clock.now_s() + DRAIN_S_MAX
         while self._node.internal.has_unsent_messages and self._clock.now_s() < deadline_s:
@@ -145,7 +153,11 @@ class Feeds(ApplyObserver):
         return bool(self.pubsub.event_names and channel_prefixes(self._machine.local.event_classes))
 
     def disconnect_event_subscribers(self) -> None:
-        """Disconnect the subscribers of keyspace events, if any are published: a snapshot has none."""
+        """Disconnect the subscribers of keyspace events, if such events are enabled.
+
+        A snapshot carries no events, so after installing one, these subscribers may have missed
+        some.
+        """
         for prefix in channel_prefixes(self._machine.local.event_classes):
             self.pubsub.disconnect_subscribers(prefix)
 
@@ -161,4 +173,6 @@ class Feeds(ApplyObserver):
                         event = SubscriptionKind.CHANNEL, channel, message
                         record = self._recorder(LOG, index, event)
                         self.pubsub.publish(channel, message, forward=record, defer=True)
-            self.pubsub.flush()  # one system call for a subscriber, however many keys have expired
+            # Flush only once, so that each subscriber costs one system call even if many keys have
+            # expired.
+            self.pubsub.flush()

@@ -1,11 +1,15 @@
 """``SubscriberHandover``: moves subscribers off a stopping node, with no message lost or repeated.
 
-1. The stopping node broadcasts a marker. At its first marker of a stop, each node begins a backlog
-   (``kvstore/feeds/message_backlog.py``) and broadcasts its own, as in a Chandy-Lamport snapshot.
-2. Once the stopping node has all markers, every backlog reaches back to its position. It ends each
-   subscriber's messages with a *ticket*, which has that position and the subscriptions.
+A node's *position* says how many messages it has delivered from each publishing process
+(``kvstore/feeds/message_backlog.py``).
+
+1. The stopping node broadcasts a marker. When a node gets its first marker for that stop, it starts
+   to keep a backlog of messages, and broadcasts its own marker, as in a Chandy-Lamport snapshot.
+2. Once the stopping node has all markers, every node's backlog has all messages after the stopping
+   node's position. The stopping node then sends each subscriber a *ticket* as its last message. The
+   ticket holds that position and the client's subscriptions.
 3. The client shows the ticket to another node, which waits until it has reached the position. It
-   then subscribes the client, and sends what its backlog has beyond the position.
+   then subscribes the client, and sends it the backlog's messages after the position.
 
 Rule 1: a node that can't prove that it has every message refuses the ticket.
 Rule 2: the lock of ``PubSub`` guards all state here, so a position is exact for every subscriber.
@@ -35,10 +39,12 @@ from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 MARKER_MESSAGE: Final = b"MARKER"  # the app message's type
-BACKLOG_S: Final = FAILOVER_TIMEOUT_S  # as long as a client searches for a node by default
+# How long a backlog is kept. A client searches for another node for this long by default.
+BACKLOG_S: Final = FAILOVER_TIMEOUT_S
 CATCH_UP_S_MAX: Final = 2.0
 _CATCH_UP_POLL_S: Final = 0.005
-# Clients before 0.10.0 take this for an interrupted batch, and so for a failure of the connection.
+# Clients older than 0.10.0 read the RESUME code as an interrupted batch, and so treat it as a
+# connection failure.
 _TICKET_REPLY: Final = (
     b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere, after ONCE FROM %b\r\n"
 )
@@ -53,7 +59,7 @@ class Ticket(NamedTuple):
     subscriptions: Sequence[Subscription]
 
     def encode(self) -> bytes:
-        """One word, which fits into an error reply."""
+        """Encode the ticket as one word without spaces, so that it fits into an error reply."""
         position = b",".join(b"%b=%d" % each for each in self.position.items())
         names = b",".join(kind.value + b":" + b64encode(name) for kind, name in self.subscriptions)
         return TICKET_PREFIX + b";".join((self.stop_id, position, names))
@@ -79,7 +85,8 @@ class _Stop:
     """What this node knows of one planned stop."""
 
     backlog: MessageBacklog
-    # By member, the log index in its marker. Its backlog has the events after that.
+    # The log index in each member's marker. That member's backlog has the keyspace events of all
+    # later entries.
     markers: dict[MemberId, int] = field(default_factory=dict)
 
 
@@ -94,14 +101,17 @@ class SubscriberHandover:
         lock: AbstractContextManager[object],
         bytes_max: int,
     ) -> None:
-        """``lock`` is that of ``pubsub``."""
+        """``lock`` must be the lock that ``pubsub`` uses."""
         self._node, self._machine, self._pubsub, self._lock = node, machine, pubsub, lock
-        self.bytes_max = bytes_max  # of a backlog. Those of several stops share their messages.
+        # The size limit of each backlog. The backlogs of concurrent stops share their message
+        # objects.
+        self.bytes_max = bytes_max
         self._source = node.boot_id.encode()
         self._published_count = 0
         self._stops: dict[bytes, _Stop] = {}
-        # The last entry of which some events may be published. Up to the machine's
-        # ``notified_index`` all are, and that goes on while there are no events.
+        # The last log entry whose keyspace events this node has begun to publish. The machine's
+        # ``notified_index`` is the last entry whose events are all published. That index may be the
+        # higher one, because it also advances while there are no events.
         self._started_index = 0
 
     @property
@@ -109,7 +119,7 @@ class SubscriberHandover:
         return bool(self._stops)
 
     def _forget(self, stop_id: bytes) -> None:
-        """Drop a backlog that nobody will ask for any more."""
+        """Drop a stop's backlog, once its subscribers have had enough time to reconnect."""
         with self._lock:
             del self._stops[stop_id]
 
@@ -119,7 +129,8 @@ class SubscriberHandover:
         """Send a message that was published here to the other nodes."""
         kind, channel, payload = message
         args = [kind.value, channel, payload]
-        # A marker shows that the cluster has the level, even if this node has yet to apply that.
+        # Number the message if the cluster level allows it. A known stop proves that level, even if
+        # this node has not applied the level's entry yet.
         if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
             self._published_count += 1
             args += self._source, b"%d" % self._published_count
@@ -132,7 +143,10 @@ class SubscriberHandover:
             stop.backlog.add(source, number, message)
 
     def begin_events(self, *, is_snapshot: bool) -> None:
-        """Note that entries were applied, whose events are published next."""
+        """Record that the keyspace events of newly applied entries are about to be published.
+
+        A snapshot skips entries, so it leaves a gap in the events of each backlog.
+        """
         with self._lock:
             self._started_index = self._machine.started_index
             for stop in self._stops.values() if is_snapshot else ():
@@ -143,14 +157,20 @@ class SubscriberHandover:
     def on_marker(
         self, stop_id: bytes, member_id: bytes, source: bytes, number: bytes, log_index: bytes
     ) -> None:
-        """Handle another node's marker, which follows its message with this number."""
+        """Handle another node's marker for a planned stop.
+
+        ``number`` is how many messages that node had published when it sent the marker.
+        """
         with self._lock:
             stop = self._stop_locked(stop_id)
             stop.backlog.mark(source, int(number))
             stop.markers[member_id.decode()] = int(log_index)
 
     def _stop_locked(self, stop_id: bytes) -> _Stop:
-        """Find a stop. For a new one, begin the backlog and send this node's marker."""
+        """Return the record of a planned stop.
+
+        If this is the first news of that stop, start a backlog and broadcast this node's marker.
+        """
         if (stop := self._stops.get(stop_id)) is None:
             node, count = self._node, self._published_count
             index = max(self._started_index, self._machine.notified_index)
@@ -170,7 +190,11 @@ class SubscriberHandover:
         return self._machine.store.cluster_level.level >= STOPPING_LEVEL
 
     def prepare(self) -> bool:
-        """Have all nodes begin their backlogs. Returns whether ``release`` may be called yet."""
+        """Ask all nodes to start their backlogs. Return whether they have, so that ``release`` is
+        safe.
+
+        Call this repeatedly until it returns True.
+        """
         peers = self._node.peers
         peers.expect_commits()
         running = [each for each in peers.other_nodes() if peers.is_alive(each)]
@@ -180,11 +204,13 @@ class SubscriberHandover:
             return has_all and self._machine.notified_index >= max(markers.values(), default=0)
 
     def release(self, subscriber: Subscriber) -> bool:
-        """End a subscriber's messages with a ticket. Returns False if that has to be tried again."""
+        """Send a subscriber its ticket as the last message. Return False if this must be retried."""
 
         def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
             index = self._machine.notified_index
-            if index < self._started_index:  # no position is inside an entry
+            # An entry's events are only partly published, and a position can't point inside an
+            # entry.
+            if index < self._started_index:
                 return b""
             position = self._stop_locked(self._source).backlog.position(index)
             return _TICKET_REPLY % Ticket(self._source, position, subscriptions).encode()
@@ -208,7 +234,10 @@ class SubscriberHandover:
             clock.wait_until(clock.now_s() + _CATCH_UP_POLL_S, never.wait)
 
     def redeem(self, subscriber: Subscriber, ticket: Ticket) -> None:
-        """After ``catch_up``: subscribe, and push OK and the missed messages. Raises a KVError."""
+        """Subscribe a client from its ticket, and push OK and the messages that it has missed.
+
+        Call ``catch_up`` first. Raises a KVError.
+        """
 
         def missed() -> list[Message]:
             messages = self._backlog_locked(ticket).since(ticket.position)

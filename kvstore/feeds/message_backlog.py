@@ -1,8 +1,9 @@
 """``MessageBacklog``: the latest pub/sub messages, for subscribers that come from a stopping node.
 
-A *source* is a process that publishes, or the log with its keyspace events. All nodes get a source's
-messages in the same order. A process numbers them 1, 2, 3; an event has the index of its entry. A
-*position* has, for each source, the number up to which a node has delivered.
+A *source* is a node process that publishes messages, or the log, which causes keyspace events. All
+nodes get a source's messages in the same order. A process numbers its messages 1, 2, 3. A keyspace
+event has the index of its log entry as its number. A node's *position* maps each source to the
+number of the last message that the node has delivered from it.
 
 Rule 1: ``since`` returns all messages after a position, or None. It never leaves one out.
 
@@ -28,13 +29,13 @@ Position = Mapping[bytes, int]
 class _Record(NamedTuple):
     """A message in the backlog."""
 
-    arrival: int  # its place among the messages of all sources
+    arrival: int  # orders the messages of all sources by their arrival at this node
     number: int
     message: Message
 
 
 class _Source:
-    """The messages of one source. It has all with ``floor < number <= last``."""
+    """The backlog of one source. It is complete for the numbers with ``floor < number <= last``."""
 
     def __init__(self, floor: int) -> None:
         self.floor = self.last = floor
@@ -45,12 +46,16 @@ class MessageBacklog:
     """The messages since a node has announced its stop. The oldest are dropped at a size limit."""
 
     def __init__(self, bytes_max: int, log_index: int) -> None:
-        """The events up to ``log_index`` are not in it."""
+        """The backlog's keyspace events begin after the entry ``log_index``."""
         self._bytes_max, self._size_bytes, self._arrivals = bytes_max, 0, 0
         self._sources = {LOG: _Source(log_index)}
 
     def mark(self, name: bytes, number: int) -> None:
-        """Note that a source has sent its messages up to this number. Those not here are lost."""
+        """Record that a source has sent all its messages up to this number.
+
+        If that is not the last number received, there is a gap, and the source's backlog restarts
+        empty.
+        """
         source = self._sources.get(name)
         if source is None:
             self._sources[name] = _Source(number)
@@ -76,11 +81,14 @@ class MessageBacklog:
             self._size_bytes -= _size_bytes(dropped)
 
     def position(self, log_index: int) -> Position:
-        """This node's position, if it has published the events up to ``log_index``."""
+        """Return this node's position, given that it has published the events up to ``log_index``."""
         return {name: source.last for name, source in self._sources.items()} | {LOG: log_index}
 
     def since(self, position: Position) -> list[Message] | None:
-        """The messages after a position that this node has reached, in the order of their arrival."""
+        """Return the messages after ``position`` in order of arrival, or None if any is missing.
+
+        This node must have reached the position.
+        """
         tails = []
         for name, source in self._sources.items():
             number = position.get(name, 0)
@@ -91,7 +99,7 @@ class MessageBacklog:
 
 
 def has_reached(own: Position, other: Position) -> bool:
-    """Whether a node at ``own`` has had every message that one at ``other`` has had."""
+    """Whether the position ``own`` is at or beyond ``other`` for every source."""
     return all(own.get(name, -1) >= number for name, number in other.items())
 
 

@@ -17,9 +17,10 @@ from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 
-IDLE_TIMEOUT_S: Final = 60.0  # without a poll, until tracking stops
-NAMES_MAX: Final = 1_000_000  # some 200 MB
-# To list more keys of a flush or swap would stall the node, so the tool compares all keys again.
+IDLE_TIMEOUT_S: Final = 60.0  # tracking stops after this long without a poll
+NAMES_MAX: Final = 1_000_000  # the most keys to track, which takes about 200 MB
+# If a flush or swap affects more keys than this, tracking restarts, and the migration tool compares
+# all keys again. Recording them all would stall the node.
 EMPTIED_NAMES_MAX: Final = 50_000
 
 
@@ -39,7 +40,7 @@ class ChangedKeys(ApplyObserver):
         # The store lock guards the fields below.
         self._is_tracking = False
         self._last_poll_s = 0.0
-        self._since = 0  # the revision after which all changes are here
+        self._since = 0  # all changes after this revision are recorded
         self._revisions = OrderedDict[bytes, int]()  # each key's last change, oldest first
         machine.add_observer(self)
 
@@ -91,7 +92,9 @@ class ChangedKeys(ApplyObserver):
             return
         if sum(map(len, touched.emptied.values())) > EMPTIED_NAMES_MAX:
             self._reset()
-        else:  # it may now have another database's keys
+        # Record the keys of all emptied databases, because SWAPDB may have moved another database's
+        # keys into database 0.
+        else:
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 
     def on_state_replaced(self) -> None:

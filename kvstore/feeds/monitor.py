@@ -26,7 +26,7 @@ class Monitors:
     """The clients in MONITOR mode."""
 
     def __init__(self) -> None:
-        # Guards the set, and keeps the lines in one order for all.
+        # Guards the set, and makes all monitors see the lines in the same order.
         self._lock = threading.Lock()
         self.clients: set[Subscriber] = set()
 
@@ -40,7 +40,9 @@ class Monitors:
         """Reply OK and start sending commands. A client that already monitors gets no reply."""
         with self._lock:
             if client not in self.clients:
-                self.clients.add(client)  # first: it must miss nothing after the OK
+                # Add the client before the OK is sent, so that it misses no command that follows
+                # the OK.
+                self.clients.add(client)
                 client.push(b"+OK\r\n")
 
     def discard(self, client: Subscriber) -> None:
@@ -68,7 +70,7 @@ def _is_admin_command(argv: Argv) -> bool:
 
 
 def _quote_in_chunks(arg: bytes) -> bytes:
-    """Like ``quoted``, but in chunks, because each call holds the GIL."""
+    """Like ``quoted``, but work in chunks, because one long call would hold the GIL throughout."""
     if len(arg) <= CHUNK_BYTES:
         return quoted(arg)
     parts = (quoted(arg[at : at + CHUNK_BYTES])[1:-1] for at in range(0, len(arg), CHUNK_BYTES))

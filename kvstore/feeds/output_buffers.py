@@ -1,14 +1,15 @@
 """Client output buffers: replies and pushes that wait for slow readers.
 
 Rule 1: a large value is sent directly from the store's objects, with no copy per client.
-Rule 2: a client that keeps reading loses nothing, however slow it is. Above
-REPLIES_WAITING_BYTES_MAX, clients that have read nothing for a while are disconnected, longest idle
-first. Redis closes such clients too (client-output-buffer-limit).
+Rule 2: a client that keeps reading loses no reply, however slow it is. When the unsent replies of
+all clients exceed REPLIES_WAITING_BYTES_MAX, clients that have read nothing for a while are
+disconnected, longest idle first. Redis closes such clients too (client-output-buffer-limit).
 Rule 3: a client may send all its requests before it reads a reply (``DuplexSocket``).
 Rule 4: no thread waits to send a push (``OutputBuffer``). The client is disconnected if too many
-are queued, but never for the time that it takes.
+bytes of pushes are queued for it, but never just because it reads them slowly.
 
-Used by ``kvstore/connections/connection.py``. ``kvstore/connections/listener.py`` enforces the global limit.
+Used by ``kvstore/connections/connection.py``. ``kvstore/connections/listener.py`` enforces the
+global limit.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ IDLE_S: Final = 5.0
 # How often to read from a client while its replies are slow to send.
 READ_AHEAD_POLL_S: Final = 0.02
 BUFFER_POLL_S: Final = 1.0  # how often to recheck whether more requests may be buffered
-# A client with this much unread is disconnected at the next push, as in Redis. CONFIG SET
-# client-output-buffer-limit changes it for subscribers.
+# As in Redis, a client with this many unsent bytes is disconnected at the next push. CONFIG SET
+# client-output-buffer-limit changes the limit for subscribers.
 PUSHES_WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 
 
@@ -114,14 +115,15 @@ class Sendable(Protocol):
 class ByteCounter:
     """Counts client traffic in one direction. Any thread.
 
-    Every request records a size, and a list append is four times as fast as a method call.
-    ``totals`` adds the sizes up, several times a second.
+    ``record`` is a list's bound ``append``, because every request calls it, and that is four times
+    as fast as a method. ``totals`` adds the recorded sizes up, and is called several times a
+    second.
     """
 
     def __init__(self) -> None:
         self._sizes: list[int] = []
-        self.record: Final = self._sizes.append  # takes the bytes that one system call moved
-        self._lock = threading.Lock()  # guards the next two
+        self.record: Final = self._sizes.append  # call it with the bytes that one system call moved
+        self._lock = threading.Lock()  # guards the two totals below
         self._calls_count = self._bytes = 0
 
     def reset(self) -> None:
@@ -165,8 +167,11 @@ class ReplySender:
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
         self._waiting: set[_PendingSend] = set()
-        self._bytes = 0  # in total; shared buffers count once per client
-        self.requests_bytes = 0  # requests buffered behind those replies: see ``DuplexSocket``
+        # The total size of the replies being sent. A shared buffer counts once for each client.
+        self._bytes = 0
+        # The total size of the requests that were read ahead while replies wait (see
+        # ``DuplexSocket``).
+        self.requests_bytes = 0
         self.traffic = traffic or Traffic()
         # The buffers with unsent data. Each adds and removes itself, under its own lock.
         self.backlogged: set[OutputBuffer] = set()
@@ -174,8 +179,8 @@ class ReplySender:
     def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether a client with ``own_bytes`` of buffered requests may buffer more.
 
-        It may use only as much as it leaves free, so a client that never reads can't block the
-        others.
+        A client may use only as much of the budget as it leaves free. So a client that never reads
+        its replies can't use up the budget of the others.
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
@@ -229,11 +234,11 @@ class ReplySender:
 
 
 class DuplexSocket:
-    """Sends replies, and buffers the client's requests while it is not reading.
+    """Sends replies, and buffers the client's requests while the client is not reading.
 
     Most libraries send a whole pipeline before reading any reply. If the server stopped reading,
-    both sides would deadlock until a timeout. It buffers requests rather than replies because
-    replies are usually larger.
+    both sides would deadlock until a timeout. The server buffers requests rather than replies
+    because replies are usually larger.
     """
 
     def __init__(
@@ -245,7 +250,8 @@ class DuplexSocket:
     ) -> None:
         """``stall_s`` is the timeout for a client that neither reads nor sends.
 
-        The sending thread calls ``may_receive`` whenever it has to wait.
+        ``may_receive`` says whether requests may be read ahead now. The sending thread calls it
+        whenever it has to wait.
         """
         self._sock = sock
         self._replies = replies
@@ -270,7 +276,7 @@ class DuplexSocket:
         self._replies.count_buffered_requests(added_bytes)
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        """Raises OSError, such as BlockingIOError if the client neither reads nor sends."""
+        """Send all data. Raises OSError, such as BlockingIOError if the client stalls."""
         with memoryview(data) as view:
             at, progress_s = 0, self._replies.clock.now_s()
             while at < len(view):
@@ -294,7 +300,9 @@ class DuplexSocket:
 
     def receive_now(self) -> None:
         """Buffer some received data without blocking, while another thread sends. Raises OSError."""
-        for _ in range(REPLIES_BYTES_MAX // CHUNK_BYTES):  # others may wait for the caller's lock
+        # Limit the number of reads, because other threads may be waiting for a lock that the caller
+        # holds.
+        for _ in range(REPLIES_BYTES_MAX // CHUNK_BYTES):
             if not self._may_buffer_more() or not self._receive():
                 return
 
@@ -315,7 +323,7 @@ class DuplexSocket:
 
     def close(self) -> None:
         """Discard the buffered requests."""
-        # Break the cycle, so that the memory is freed with the connection.
+        # Break the reference cycle, so that the memory is freed together with the connection.
         self._may_receive = lambda: False
         while self._received:
             self.pop_received()
@@ -343,12 +351,14 @@ class OutputBuffer:
         # Guards the fields below, and every use of the socket except by ``output-drain``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
-        # ``output-drain`` runs while this is not empty.
+        # The unsent items. The thread ``output-drain`` runs as long as there are any.
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
-        self._added_count = self._sent_count = 0  # items queued, and sent from the queue
+        # items queued so far, and how many of those were sent
+        self._added_count = self._sent_count = 0
         self._sent_s = 0.0  # when ``output-drain`` last sent a chunk
-        self._awaited_count = 0  # ``_added_count`` after the latest replies
+        # The value of ``_added_count`` after the last replies that ``send`` has queued.
+        self._awaited_count = 0
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = self._was_reset = False
         # Called by ``output-drain`` when the buffer has drained. It must not block.
@@ -394,9 +404,9 @@ class OutputBuffer:
     ) -> None:
         """Send replies after everything queued, and wait until they are sent. Raises OSError.
 
-        The failure of a later push raises nothing: the client may have read these replies.
-        ``while_waiting`` is called periodically during a slow send. It must not block. A client that
-        takes no chunk for ``stall_s`` is disconnected.
+        If a push that was queued behind the replies fails, this does not raise, because the client
+        may have read the replies. ``while_waiting`` is called periodically during a slow send, and
+        must not block. A client that accepts no chunk for ``stall_s`` is disconnected.
         """
         with self._lock:
             self._add_locked(replies)
@@ -414,7 +424,10 @@ class OutputBuffer:
                 raise ConnectionError("the client is cut off")
 
     def was_reset(self) -> bool:
-        """Whether a send has raised ConnectionResetError. The socket reports that only once."""
+        """Whether a send has failed with ConnectionResetError.
+
+        The socket reports a reset only once, so the caller can't find out by asking the socket.
+        """
         with self._lock:
             while self._waiting and not sleep_unless_disconnected(self._sock, 0):
                 self._progress.wait()  # ``output-drain`` is about to fail
@@ -450,7 +463,8 @@ class OutputBuffer:
             return
         if not self._waiting:
             try:
-                # A long message is queued whole: slicing it would make a copy per slow subscriber.
+                # A long message is queued whole, because slicing it would make a copy per slow
+                # subscriber.
                 if isinstance(data, bytes) and len(data) <= CHUNK_BYTES:
                     sent_bytes = send_nonblocking(self._sock, data)
                     self._replies.traffic.sent.record(sent_bytes)
@@ -466,7 +480,7 @@ class OutputBuffer:
                 threading.Thread(
                     target=self._send_backlog, name="output-drain", daemon=True
                 ).start()
-            except RuntimeError:  # no thread is left
+            except RuntimeError:  # the process can't start another thread
                 self._close_locked()
                 return
             self._replies.backlogged.add(self)
@@ -484,7 +498,8 @@ class OutputBuffer:
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
-                # Up to the awaited replies, so that their outcome is not that of later pushes.
+                # If ``send`` is waiting, stop after its replies. A failure of later pushes must not
+                # count as a failure of those replies.
                 count = self._awaited_count - self._sent_count
                 waiting = tuple(islice(self._waiting, count if count > 0 else None))
             try:

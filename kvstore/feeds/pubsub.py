@@ -7,8 +7,9 @@ Rule 2: all subscribers on this node get messages in the same order, whoever pub
 So everything happens under one lock, and ``Subscriber.push`` must not block. Messages are not
 stored: as in Redis, a client that is not subscribed misses them.
 
-A system call per message and subscriber would cost more than all the rest. So the event loop
-publishes with ``defer``, and ``flush`` gives each subscriber an iteration's messages in one push.
+One system call per message and subscriber would dominate the cost of publishing. So the event loop
+publishes with ``defer``, and ``flush`` sends each subscriber all messages of a loop iteration in
+one push.
 
 No I/O. ``kvstore/server_commands/pubsub_commands.py`` has the commands.
 """
@@ -30,14 +31,15 @@ from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
 
-NAMES_BYTES_MAX: Final = 32 << 20  # of one client's channels and patterns
+NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
-# Deferred messages are flushed at this size, so that a socket takes the push at once.
+# Deferred messages are flushed at this size, so that a socket can accept the whole push without
+# blocking.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
 
 
 class SubscriptionKind(Enum):
-    """The kind of a subscription. The value is its prefix in Redis' message types: ``psubscribe``."""
+    """The kind of a subscription. The value is its prefix in Redis, such as "p" in ``psubscribe``."""
 
     CHANNEL = b""
     PATTERN = b"p"
@@ -56,9 +58,9 @@ class Subscriber(Protocol):
         """Queue a message without blocking."""
 
 
-Subscription = tuple[SubscriptionKind, bytes]  # with its channel or pattern
-Message = tuple[SubscriptionKind, bytes, bytes]  # with its channel and payload
-Listeners = dict[Subscriber, None]  # a set in the order of subscriptions
+Subscription = tuple[SubscriptionKind, bytes]  # (kind, channel or pattern)
+Message = tuple[SubscriptionKind, bytes, bytes]  # (kind, channel, payload)
+Listeners = dict[Subscriber, None]  # an ordered set, oldest subscription first
 _NO_LISTENERS: Final[Listeners] = {}
 
 
@@ -83,13 +85,15 @@ class PubSub:
         self._listeners: Mapping[SubscriptionKind, dict[bytes, Listeners]] = {
             kind: {} for kind in SubscriptionKind
         }
-        # The reverse index. It holds only clients that have a subscription.
+        # The reverse index: each client's channels and patterns. It holds only clients that have a
+        # subscription.
         self._names: dict[Subscriber, Mapping[SubscriptionKind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
         # The channels and patterns with subscribers that may match a keyspace event.
         self.event_names: set[Subscription] = set()
-        self._detached: set[Subscriber] = set()  # they get no more messages
+        # Clients that were told to move to another node, and get no more messages here.
+        self._detached: set[Subscriber] = set()
         # The deferred messages in order, grouped by their receivers. They are flushed before any
         # subscription changes.
         self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
@@ -211,8 +215,8 @@ class PubSub:
     ) -> int:
         """Send a message to the local subscribers, and return their number.
 
-        ``forward`` passes it to the other nodes or a backlog. It is called in message order, with
-        the lock held. With ``defer`` the message may wait for ``flush``.
+        ``forward`` passes the message on to the other nodes or to a backlog. It is called with the
+        lock held, so in message order. With ``defer`` the message may wait for ``flush``.
         """
         if not self.has_subscribers and forward is None:
             return 0
@@ -247,7 +251,10 @@ class PubSub:
             self._deferred.append((listeners, [message]))
 
     def _flush_locked(self) -> None:
-        """Make one push per subscriber. Equal pushes are encoded once, and share their memory."""
+        """Send each subscriber its deferred messages in one push.
+
+        Subscribers that get the same messages share one encoded push.
+        """
         if not self._deferred:
             return
         groups, self._deferred, self._deferred_bytes = self._deferred, [], 0
@@ -267,7 +274,9 @@ class PubSub:
             listener.push(push)
 
     def disconnect_subscribers(self, prefix: bytes) -> None:
-        """Disconnect those who may have missed a keyspace event on a channel with this prefix."""
+        """Disconnect the subscribers that may have missed a keyspace event with this channel
+        prefix.
+        """
         with self._lock:
             found = [
                 self._listeners[kind][name]
@@ -282,10 +291,11 @@ class PubSub:
     def detach(
         self, subscriber: Subscriber, last_push: Callable[[Sequence[Subscription]], bytes]
     ) -> bool:
-        """End a subscriber's messages with ``last_push``, which is called with the lock held.
+        """Send a subscriber one last push, and no messages after it.
 
-        If that is empty, nothing changes and this returns False. The client still counts as
-        subscribed, so its commands have the same replies as before.
+        ``last_push`` builds the push from the client's subscriptions, with the lock held. If it
+        returns b"", nothing changes and the result is False. A detached client still counts as
+        subscribed, so its commands get the same replies as before.
         """
         with self._lock:
             own = self._names.get(subscriber, {})
@@ -303,10 +313,11 @@ class PubSub:
         confirmation: bytes,
         missed: Callable[[], Sequence[Message]],
     ) -> None:
-        """Subscribe a new client, and push ``confirmation`` and its share of the missed messages.
+        """Subscribe a client that comes from another node.
 
-        ``missed`` is called with the lock held. If it raises, or this raises TooLargeError, nothing
-        changes.
+        The client gets ``confirmation``, and then the missed messages that match its subscriptions.
+        ``missed`` is called with the lock held. If it raises, or this method raises TooLargeError,
+        nothing changes.
         """
         _check_names_size(sum(len(name) + NAME_OVERHEAD_BYTES for _, name in subscriptions[1:]))
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)

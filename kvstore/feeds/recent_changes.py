@@ -1,8 +1,9 @@
-"""A bounded history of key changes, from which watchers resume.
+"""A bounded history of key changes, from which FOLLOW watchers resume.
 
-Once the cluster has had a watcher, every node keeps it, because a watcher may move over from
-another node. So it must be very cheap. Fast-path SETs stay as the log's bytes and are parsed only
-on demand. Items contain no lists or objects, which the garbage collector would traverse repeatedly.
+Once the cluster has had a watcher, every node keeps this history, because a watcher may move over
+from another node. So it must be very cheap. Fast-path SETs stay as the log's bytes and are parsed
+only on demand. Items contain no lists or objects, which the garbage collector would traverse
+repeatedly.
 
 No locks, clocks or sockets. ``kvstore/feeds/change_feed.py`` uses it.
 """
@@ -15,7 +16,8 @@ from collections.abc import Iterator, Sequence
 from kvstore.commands.follow_messages import Change
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 
-# The changes of one write, or raw fast-path SETs in database 0, which take one revision each.
+# An item of the history is either the changes of one write, or the raw bytes of several fast-path
+# SETs. Such SETs are always in database 0, and each has its own revision.
 Item = tuple[Change, ...] | bytes
 
 
@@ -48,9 +50,10 @@ class RecentChanges:
             self._trim()
 
     def _trim(self) -> None:
-        """Drop the oldest quarter at once, since each trim moves all remaining items.
+        """Drop the oldest items until a quarter of the limit is free.
 
-        The newest item always stays, however large. Otherwise no watcher could get past it.
+        Many are dropped at once, because each trim moves all remaining items. The newest item
+        always stays, however large, or no watcher could get past it.
         """
         count = 0
         while self._bytes > self.bytes_max * 3 // 4 and count < len(self._items) - 1:

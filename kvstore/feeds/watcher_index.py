@@ -17,7 +17,8 @@ from kvstore.protocol.glob_patterns import Matcher
 W = TypeVar("W")
 
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
-# Each prefix length in use costs a lookup for every written key.
+# Prefixes are cut to this length, because each distinct length costs a lookup for every written
+# key.
 PREFIX_BYTES_MAX: Final = 64
 
 
@@ -31,7 +32,8 @@ class WatchIndex(Generic[W]):
     """The watchers of one database."""
 
     def __init__(self) -> None:
-        # By prefix length and prefix: the patterns and their watchers. Invariant: no dict is empty.
+        # Maps prefix length to prefix to pattern to its watchers. Invariant: no inner dict is
+        # empty.
         self._by_prefix: dict[int, dict[bytes, dict[bytes, dict[W, None]]]] = {}
         self._exact: dict[bytes, dict[W, None]] = {}
         self._matchers: dict[bytes, Matcher] = {}

@@ -36,7 +36,8 @@ class BlockedClient:
 
         ``on_read`` is called before a reader (XREAD) gets its data. ``on_done`` is called once,
         with the result (None if the client is gone) and the log index that produced it. ``cache``
-        is the client's tracking state, if any. ``is_silent`` reports whether its host does not answer.
+        is the client's CLIENT TRACKING state, if any. ``is_silent`` reports whether the client's
+        host has stopped answering TCP keepalive probes.
         """
         self.argv = argv
         self.database = database
@@ -44,27 +45,32 @@ class BlockedClient:
         self.user = user
         self.check = check
         self.is_silent = is_silent
-        self.stale_pops_count = 0  # refused because its user had changed, or a pause had begun
+        # How many of the client's pops were refused because its user had changed or a pause had
+        # begun.
+        self.stale_pops_count = 0
         self.on_read = on_read
         self.on_done = on_done
-        # Set only for NOLOOP, when it must not get invalidations for its own writes.
+        # Kept only with CLIENT TRACKING NOLOOP, where the client must not get invalidations for its
+        # own pop.
         self.cache = cache if cache is not None and cache.mode.no_loop else None
         duration_ms = wait_ms(argv)
         self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
         self.state = NEW
         self.wait_entries: WaitTargets = {}  # its entries in the wait queues, once it is queued
-        self.delivery: Delivery | None = None  # of the pop in flight, or the one that served it
-        # Once cancelled: its reply if it gets no element, or None if it has disconnected.
+        # The delivery of the client's pop that is in flight, or of the pop that has served it.
+        self.delivery: Delivery | None = None
+        # Set when the client is cancelled: the reply to send if it gets no element. It is None if
+        # the client has disconnected.
         self.last_result: Result | None = None
 
     def transition(self, event: str) -> None:
-        """Change the state as TRANSITIONS says."""
+        """Move to the state that TRANSITIONS gives for this event."""
         following = TRANSITIONS[event].get(self.state)
         assert following is not None, f"{event} in state {self.state.name}"
         self.state = following
 
     @property
     def is_gone(self) -> bool:
-        """Whether it was cancelled by a disconnect."""
+        """Whether the command was cancelled because the client has disconnected."""
         return self.state in CANCELLED and self.last_result is None

@@ -1,26 +1,26 @@
 """Serves clients in blocking commands such as BLPOP, BLMOVE and XREAD.
 
-Only a client's own node knows that it is blocked. When a key gets an element, the node proposes an
-ordinary pop on behalf of the longest-waiting client. If another node was faster, the client keeps
-its queue position. So the log and the other nodes know nothing of blocking, and a failover unblocks
-nobody.
+The package's docstring explains the design. As in Redis, a *ready key* is a key with blocked
+clients that has changed since it was last checked.
 
 Rule 1: a client blocks only after this node has checked its keys under the store lock and found
 nothing. From then on the store reports every change to those keys
 (``kvstore/data/engine/dirty_rows.py``), so no element is missed.
 Rule 2: ready keys are checked between entries, not within them: after the whole command,
-transaction or script that pushed. The pops are proposed before that write is answered, all at once
-for clients that feed each other. So the next write comes after them.
-Rule 3: before the first check, the node catches up with everything written before the request
-arrived. So a client times out only if there was nothing for it. A primary has every write if it
-still leads. It queues the client at once, and confirms its leadership only if no element comes
-soon: a pop goes through the log, which confirms it too.
-Rule 4: if this node proposes a push to a key that clients wait on, their pops follow it at once,
-as *early pops*, and share its commit. The push must end its request, and nothing before it may
-touch such a key. An early pop is a guess. If it finds nothing or fails, the
-client keeps its position, and rule 2 serves it.
-Rule 5: a client whose host does not answer (``kvstore/system/keepalive.py``) is passed over, and keeps its
-position. It would hold an element until its connection times out.
+transaction or script that pushed. The pops are proposed before that write is answered, so the
+writer's next command comes after them. If a blocked move feeds another blocked client, both pops
+are proposed together.
+Rule 3: a client times out only if there was nothing for it. So before a client is queued, the node
+catches up with everything written before the request arrived. A primary already has every write,
+provided that it still leads. So it queues the client at once, and confirms its leadership with a
+read barrier only if no element comes soon. A committed pop confirms the leadership too.
+Rule 4: if this node proposes a push to a key that clients wait on, it proposes their pops right
+behind it, so that both share a commit. These are *early pops*. The push must be the last command of
+its request, and no earlier command of the request may touch a key that clients wait on. An early pop
+is a guess. If it finds nothing or fails, the client keeps its position, and rule 2 serves it.
+Rule 5: a client whose host does not answer keepalive probes (``kvstore/system/keepalive.py``) is
+*passed over*: it gets no element, but keeps its position. An element sent to it would be stuck until
+its connection times out.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
 ``_inbox``. ``blocked_states.py`` has a client's states.
@@ -83,11 +83,14 @@ from raft.requests.pending import PendingRequest
 from raft.transport.event_loop import Step
 
 CHECKS_MAX: Final = 500  # clients checked per hold of the store lock
-ANSWERS_MAX: Final = 200  # clients answered in one step
+ANSWERS_MAX: Final = 200  # clients answered in one iteration of the event loop
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
-CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
-_CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # they may write to another database
-SILENT_RECHECK_S: Final = 0.25  # whether the host of a client that was passed over answers again
+# The longest that a primary delays the read barrier that confirms its leadership for a queued
+# client.
+CONFIRM_DELAY_S: Final = 0.05
+_CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # commands that may write to another database
+# How often to check whether the host of a client that was passed over answers again.
+SILENT_RECHECK_S: Final = 0.25
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
 TRANSIENT_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
@@ -109,7 +112,11 @@ _EMPTY_QUEUES: Final = WaitQueues[BlockedClient]({})
 
 
 class _QueuesByDatabase(dict[int, WaitQueues[BlockedClient]]):
-    """The wait queues of each database, whose keys the store knows as awaited."""
+    """The wait queues of each database, created on demand.
+
+    They are stored in the store's ``awaited`` dicts, so that the store reports changes to their
+    keys.
+    """
 
     def __init__(
         self, local: LocalKeyState, is_passed_over: Callable[[BlockedClient], bool]
@@ -139,8 +146,8 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """``propose`` takes the writes, a completion callback, their ACL revision and their user.
 
-        ``defer_if_closed`` is the ``WriteGate``'s. ``forward_to_leader`` reports whether this node
-        serves clients as a secondary.
+        ``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``).
+        ``forward_to_leader`` reports whether this node serves clients as a secondary.
         """
         self._clock = node.clock
         self._node = node
@@ -151,28 +158,33 @@ class BlockedClients(ApplyObserver):
         self._forward_to_leader = forward_to_leader
         self._pause = pause
         self._tracking = tracking
-        self._inbox: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
+        # Callbacks that any thread has queued for the event loop.
+        self._inbox: deque[Callable[[], None]] = deque()
         self.count = 0  # unfinished blocking commands
         self._queues = _QueuesByDatabase(machine.local, self._is_passed_over)
-        # The clients that were passed over, and when to check their keys again: see rule 5.
+        # The clients that were passed over because their hosts do not answer, and when to check
+        # them again.
         self._silent: set[BlockedClient] = set()
         self._recheck_silent_at_s = math.inf
         # The (database, key) pairs that have changed since the last check.
         self._ready_keys = machine.local.ready_keys
-        # When to recheck a stream, because a pending entry will then be idle long enough for a
-        # CLAIM.
+        # For XREADGROUP with CLAIM: when to recheck each stream, because one of its pending entries
+        # will then have been idle long enough to be claimed.
         self._claim_timers: dict[tuple[int, bytes], float] = {}
-        self._next_claim_s = math.inf  # no timer is earlier
+        self._next_claim_s = math.inf  # a lower bound for the times in ``_claim_timers``
         # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
-        # The ``on_done`` calls of clients that have left the queues. They are still in ``count``.
+        # The ``on_done`` calls that are still to be made for finished clients. ``count`` includes
+        # these clients.
         self._answers: deque[Callable[[], None]] = deque()
-        # Queued clients whose read barrier is put off, and when it is due: see rule 3.
+        # Clients that this primary has queued without confirming its leadership yet (rule 3), and
+        # when the read barrier for them is due.
         self._unconfirmed: dict[BlockedClient, None] = {}
         self._confirm_at_s = math.inf
-        # The counter breaks ties, as clients are not comparable. Most clients finish early, so the
-        # references are weak: the heap must not keep their results alive.
+        # A heap of (deadline, counter, client). The counter breaks ties, because clients are not
+        # comparable. Most clients finish before their deadline, so the references are weak: the
+        # heap must not keep their results alive.
         self._deadlines: list[tuple[float, int, ref[BlockedClient]]] = []
         self._numbers = itertools.count()
         self._in_flight = InFlightPops()
@@ -182,7 +194,9 @@ class BlockedClients(ApplyObserver):
     # ---- Any thread ----
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Serve the clients whose keys have changed, before the writes are answered: see rule 2."""
+        """Serve the clients whose keys have changed, before the writes that changed them are
+        answered.
+        """
         if changes.is_snapshot:
             self._inbox.append(self._mark_all_keys_ready)
         may_be_unpaused = self._unchecked and changes.system_keys
@@ -194,11 +208,15 @@ class BlockedClients(ApplyObserver):
         self._call_on_loop(partial(self._register, client))
 
     def unblock(self, client: BlockedClient, result: Result | None = None) -> None:
-        """End a client's wait with ``result``. If a pop is in flight, it gets that element instead."""
+        """End a client's wait with ``result``, or with None if it has disconnected.
+
+        If a pop for the client is in flight and gets an element, that element is the result
+        instead.
+        """
         self._call_on_loop(partial(self._cancel, client, result))
 
     def pipeline_splitter(self, database: int) -> PipelineSplitter:
-        """Return a splitter for one client's pipeline."""
+        """Return an object that finds where a client's pipeline must pause for blocked clients."""
         return PipelineSplitter(self._queues.get(database, _EMPTY_QUEUES))
 
     @property
@@ -207,9 +225,10 @@ class BlockedClients(ApplyObserver):
         return bool(self._in_flight.batches)
 
     def call_after_pops(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` once the in-flight pops that these (database, argv) reads could see are applied.
+        """Call ``begin`` after the pops in flight that could change what these reads see.
 
-        Without such pops it is called immediately, otherwise on ``raft-loop``.
+        ``reads`` are (database, argv) pairs. Without such pops ``begin`` is called immediately,
+        otherwise on ``raft-loop``.
         """
         if self._in_flight.batches:
             self._in_flight.call_after([*reads], begin)
@@ -223,7 +242,9 @@ class BlockedClients(ApplyObserver):
     # ---- Thread raft-loop ----
 
     def _serve_due(self) -> None:
-        """Serve the clients whose keys or times are due, and set the timer for the next."""
+        """Serve the clients whose keys have changed or whose timers are due, and set the next
+        timer.
+        """
         while self._inbox:
             self._inbox.popleft()()
         self.step.timer.reschedule(self._process_clients())
@@ -231,11 +252,14 @@ class BlockedClients(ApplyObserver):
         self._in_flight.release_reads()
 
     def start_early_pops(self, requests: Iterable[Sequence[tuple[int, Argv]]]) -> None:
-        """Propose pops for the elements that these requests push last: see rule 4.
+        """Propose pops for blocked clients right behind these requests, so that they share a
+        commit.
 
-        Each is a list of (database, argv). Call it just after proposing them.
+        Only a push that is the last command of its request gets such early pops (rule 4). Each
+        request is a list of (database, argv). Call this just after proposing the requests.
         """
-        if not self.count or self._ready_keys:  # elements that are there already come first
+        # If keys are ready, the elements that they already have must be served first.
+        if not self.count or self._ready_keys:
             return
         found: dict[BlockedClient, Argv] = {}
         for *earlier, (database, argv) in filter(None, requests):
@@ -246,7 +270,9 @@ class BlockedClients(ApplyObserver):
         if found:
             self._serve(found, {}, is_early=True)
             self._answer_finished()
-            if self._ready_keys or self._unchecked:  # a client was refused, or has met a pause
+            # A client was refused, or must wait for the end of a pause, so there are keys to check
+            # again.
+            if self._ready_keys or self._unchecked:
                 self.step.schedule()
 
     def _may_feed_clients(self, database: int, argv: Argv) -> bool:
@@ -254,13 +280,16 @@ class BlockedClients(ApplyObserver):
         try:
             spec = lookup(argv)
             keys = keys_of(spec, argv)
-        except KVError:  # it will fail when it is applied
+        except KVError:  # the command is invalid, and will fail when it is applied
             return True
         awaited = self._queues.get(database, _EMPTY_QUEUES).by_key
         return not keys or spec.name in _CROSS_DATABASE or any(key in awaited for key in keys)
 
     def _answer_finished(self) -> None:
-        """Answer some of the finished clients: one push, or one failure, may finish thousands."""
+        """Answer up to ANSWERS_MAX finished clients, and leave the rest for the next iteration.
+
+        One push or one failure may finish thousands of clients, which would stall the event loop.
+        """
         for _ in range(min(len(self._answers), ANSWERS_MAX)):
             self.count -= 1
             if not self.count:
@@ -270,7 +299,7 @@ class BlockedClients(ApplyObserver):
             self.step.schedule()
 
     def _process_clients(self) -> float:
-        """Do what is due, and return the time at which more is."""
+        """Handle the timers that are due and the ready keys. Return when to be called again."""
         now_s = self._clock.now_s()
         self._expire_timeouts(now_s)
         if self._confirm_at_s <= now_s:
@@ -292,7 +321,10 @@ class BlockedClients(ApplyObserver):
         return min(next_s, self._next_claim_s, self._confirm_at_s, self._recheck_silent_at_s)
 
     def _is_passed_over(self, client: BlockedClient) -> bool:
-        """Whether the host of a client whose turn it is does not answer. Schedules a recheck if so."""
+        """Whether to skip a client that is next in line, because its host does not answer.
+
+        If so, a timer is set to check the client again.
+        """
         if client not in self._silent and not client.is_reading and client.is_silent():
             self._silent.add(client)
             due_s = self._clock.now_s() + SILENT_RECHECK_S
@@ -312,7 +344,11 @@ class BlockedClients(ApplyObserver):
         self._next_claim_s = min(self._claim_timers.values(), default=math.inf)
 
     def _set_claim_timer(self, keys: Keyspace, key: bytes) -> None:
-        """Schedule a recheck for when time alone makes entries claimable by this key's blocked clients."""
+        """Set a timer for when a blocked XREADGROUP with CLAIM can claim an entry of this stream.
+
+        No write marks the key as ready then, because pending entries become idle through time
+        alone.
+        """
         queues = self._queues[keys.number].by_key.get(key, ())
         waits_ms = [ms for queue in queues if (ms := ms_until_claimable(keys, key, queue) or 0) > 0]
         if waits_ms:
@@ -341,7 +377,10 @@ class BlockedClients(ApplyObserver):
                 self._cancel(client, (NULL_ARRAY, 0))
 
     def _refuse_timed_out(self) -> None:
-        """End the clients whose time is up, but whose keys can't be checked during a load (rule 3)."""
+        """Fail the clients that have timed out while this node is loading its data.
+
+        Their keys can't be checked during the load, so a null reply might be wrong.
+        """
         for client in self._unchecked:
             if client.state in CANCELLED and client.state in AT_REST:
                 self._finish(client, (NoPrimaryError(LOADING_TEXT), 0))
@@ -349,12 +388,18 @@ class BlockedClients(ApplyObserver):
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
         client.transition("cancel")
         client.last_result = result
-        is_known = client.wait_entries or result is None  # otherwise its keys must be checked first
+        # A client that was never queued can't be told yet that there is no element. Its keys must
+        # be checked first, unless it has disconnected.
+        is_known = client.wait_entries or result is None
         if is_known and client.state in AT_REST:
             self._finish_cancelled(client)
 
     def _finish_cancelled(self, client: BlockedClient) -> None:
-        """Finish a client without an element. If it is to be told so, it must be caught up first."""
+        """Finish a cancelled client that got no element.
+
+        If the client is still connected, this node must first catch up, because an element may
+        exist that it has not applied yet.
+        """
         if client.state is CANCELLED_NEW and not client.is_gone:
             self._start_barrier([client])
         else:
@@ -413,10 +458,14 @@ class BlockedClients(ApplyObserver):
         return True
 
     def _check_or_enqueue(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
-        """Return the client's command if it would succeed. Otherwise queue the client, if caught up."""
+        """Return the client's command if it would succeed now, and otherwise None.
+
+        If it would block, the client is queued, provided that this node has caught up for it.
+        """
         if not would_block(keys, client.argv):
             return client.argv
-        # A primary has every write if it still leads, which ``_start_barrier`` confirms.
+        # A primary need not catch up first, because it has every write if it still leads. A later
+        # read barrier confirms that.
         if client.state is CAUGHT_UP or (
             client.state is NEW and self._node.is_leader and self._node.has_caught_up
         ):
@@ -426,9 +475,11 @@ class BlockedClients(ApplyObserver):
         return None
 
     def _execute_read(self, client: BlockedClient, request: Argv, shared: _SharedReads) -> Result:
-        """Run a reader's command. The caller holds the store lock, so the data can't vanish first.
+        """Execute a blocked XREAD, and return its result.
 
-        Thousands of clients may follow one stream, so equal commands share their result.
+        The caller has held the store lock since it found the data, so the data is still there.
+        Thousands of clients may follow one stream, so equal commands share their result through
+        ``shared``.
         """
         client.on_read()
         if result := shared.get(key := (client.database, tuple(request))):
@@ -437,7 +488,8 @@ class BlockedClients(ApplyObserver):
         now_ms = self._node.cluster_clock.now_ms()
         database = client.database
         self._machine.store.read_commands([request], now_ms, results, database=database, stale=True)
-        if not isinstance(results[0][0], LazyReply):  # its client's thread builds it
+        # A lazy reply can't be shared, because the client's own thread builds it.
+        if not isinstance(results[0][0], LazyReply):
             shared[key] = results[0]
         return results[0]
 
@@ -448,8 +500,14 @@ class BlockedClients(ApplyObserver):
         *,
         is_early: bool = False,
     ) -> None:
-        """Take the next step for each client. None in ``found`` means that its keys have nothing."""
-        acl_revision = self._machine.store.acl_revision  # before the clients are checked
+        """Take the next step for each client: propose its pop, start a read barrier, or finish it.
+
+        ``found`` has each client's command, its error, or None if its keys have nothing for it.
+        ``read`` has the results of the XREAD commands that were executed.
+        """
+        # Read the ACL revision before the permissions are checked. The pops are then refused if the
+        # users change in between.
+        acl_revision = self._machine.store.acl_revision
         may_write = not self._pause.pauses_writes
         pops: list[tuple[BlockedClient, Argv]] = []
         not_caught_up: list[BlockedClient] = []
@@ -477,7 +535,8 @@ class BlockedClients(ApplyObserver):
                 pops.append((client, request))
         if not_caught_up:
             self._start_barrier(not_caught_up)
-        # A NOLOOP client needs entries that hold only its own writes. An entry names one user.
+        # Split the pops into log entries. An entry names only one user. And a client with CLIENT
+        # TRACKING NOLOOP needs an entry of its own, so that its own writes can be recognized.
         for _, together in itertools.groupby(pops, lambda each: (each[0].cache, each[0].user)):
             self._start_pops([*together], acl_revision, is_early=is_early)
 
@@ -485,13 +544,18 @@ class BlockedClients(ApplyObserver):
         self._queues[client.database].release_reservation(client)
         if client.wait_entries:
             self._keep_waiting(client)
-        else:  # it has an element, even if it times out before the pause ends
+        # An element was there when the client arrived. So check again after the pause, even if the
+        # client's timeout passes first.
+        else:
             self._schedule_recheck(client)
 
     # ---- Requests in flight ----
 
     def _delay_barrier(self, client: BlockedClient) -> None:
-        """Put off the read barrier of a client that a primary has queued for a pop."""
+        """Schedule the read barrier for a client that this primary has queued without one.
+
+        The barrier is delayed, because it is not needed if a pop for the client is committed first.
+        """
         self._unconfirmed[client] = None
         self._confirm_at_s = min(self._confirm_at_s, self._clock.now_s() + CONFIRM_DELAY_S)
 
@@ -506,7 +570,8 @@ class BlockedClients(ApplyObserver):
         for client in clients:
             client.transition("start_barrier")
             self._unconfirmed.pop(client, None)
-        # Even if secondaries refuse clients, READONLY readers may block there.
+        # Readers may always ask the primary for a read index. After READONLY they may block at a
+        # secondary, even one that otherwise refuses clients.
         forward_to_leader = self._forward_to_leader() or all(
             client.is_reading for client in clients
         )
@@ -533,7 +598,8 @@ class BlockedClients(ApplyObserver):
         self._in_flight.add(batch)
         writes = [self._build_pop_command(*each) for each in pops]
         on_acks = None
-        if acks := self._pop_acks.take_acks():  # they need no entry of their own
+        # Send the queued acknowledgments of earlier pops in the same entry, which saves a commit.
+        if acks := self._pop_acks.take_acks():
             write, on_acks = acks
             writes.append(write)
         propose = partial(self._propose_pops, batch, writes, acl_revision, on_acks)
@@ -541,9 +607,13 @@ class BlockedClients(ApplyObserver):
             propose()
 
     def _build_pop_command(self, client: BlockedClient, request: Argv) -> Write:
-        if client.cache is not None:  # hold invalidations until its own changes are known
+        # For NOLOOP, hold the client's invalidations back until it is known which ones its own pop
+        # caused.
+        if client.cache is not None:
             self._tracking.begin_reply(client.cache)
-        if lookup(request).group != "stream":  # a consumer group tracks its own pending entries
+        # A stream read needs no delivery record, because the consumer group tracks its pending
+        # entries.
+        if lookup(request).group != "stream":
             client.delivery, request = self._pop_acks.new_delivery(
                 client.database, request, client.batch_tag
             )
@@ -557,7 +627,10 @@ class BlockedClients(ApplyObserver):
         acl_revision: int,
         on_acks: OnOutcome | None,
     ) -> None:
-        """Propose the pops. Any thread, as the gate may defer this. Continues in ``_on_pops_done``."""
+        """Propose the pops. Continues in ``_on_pops_done``.
+
+        This runs on any thread, because the write gate may defer the call.
+        """
         proposed_s = self._clock.now_s()
 
         def on_done(end: PendingRequest) -> None:
@@ -591,7 +664,11 @@ class BlockedClients(ApplyObserver):
     def _deliver_results(
         self, batch: PopBatch, end: PendingRequest, *, is_sure: bool = True
     ) -> None:
-        """Unless ``is_sure``, the elements may have been requeued without this node's knowledge."""
+        """Give each client the result of its pop, or keep it waiting if the pop found nothing.
+
+        ``is_sure`` is False if the primary may have requeued the elements without this node's
+        knowledge. The clients then don't get them.
+        """
         results = write_results(end, len(batch.clients))
         for client, result in zip(batch.clients, results, strict=True):
             self._end_request(client, "pop_applied")
@@ -614,7 +691,9 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, result, end.last_index)
                 continue
             self._disown_pop_delivery(client)
-            if client in self._unconfirmed:  # it is caught up now, as after its barrier
+            # The applied pop has confirmed this node's leadership, so the client needs no read
+            # barrier.
+            if client in self._unconfirmed:
                 del self._unconfirmed[client]
                 self._schedule_recheck(client)
             elif isinstance(result[0], StaleAdmissionError):  # the element may still be there
@@ -623,7 +702,10 @@ class BlockedClients(ApplyObserver):
                 self._keep_waiting(client)  # another client was faster
 
     def _on_pops_failed(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
-        """Retry or fail pops that failed or have an unknown outcome. Anything they took is requeued."""
+        """Retry or fail the clients whose pops have failed or have an unknown outcome.
+
+        If such a pop did take an element from a list or sorted set, the element is requeued.
+        """
         leads_elsewhere = isinstance(error, NotLeaderError) and not self._forward_to_leader()
         if not isinstance(error, AskAgainError):
             self._retry_at_s = self._clock.now_s() + RETRY_S
@@ -649,18 +731,21 @@ class BlockedClients(ApplyObserver):
             client.delivery = None
 
     def _keep_waiting(self, client: BlockedClient) -> None:
-        """Requeue or finish a client that got nothing this time."""
+        """Keep a client waiting that got nothing this time, or finish it if it was cancelled."""
         if client.state in CANCELLED:
             self._finish_cancelled(client)
         else:
             self._schedule_recheck(client)
 
     def _schedule_recheck(self, client: BlockedClient) -> None:
-        if client.cache is not None:  # it gets others' invalidations meanwhile
+        # While the client waits, it must get the invalidations for other clients' writes.
+        if client.cache is not None:
             self._tracking.stop_holding_invalidations(client.cache)
         if client.is_gone:
             self._finish(client, None)
         elif client.state in (UNCONFIRMED, WAITING):
-            self._mark_keys_ready(client)  # it is queued, and others may be ahead of it
+            # The client is already queued, and others may be ahead of it. So recheck its keys,
+            # which serves their queues in order.
+            self._mark_keys_ready(client)
         else:
             self._unchecked.append(client)

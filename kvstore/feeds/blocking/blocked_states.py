@@ -1,9 +1,9 @@
 """The states of a client in a blocking command, and all their transitions.
 
-A client is *caught up* once this node has everything written before its command arrived. A read
-barrier shows that, and so does a pop that was applied. It is *cancelled* by its timeout, by CLIENT
-UNBLOCK or by a disconnect. At most one request is in flight for it, a barrier or a pop, and it
-never finishes before that has ended.
+A client is *caught up* once this node has applied everything written before its command arrived. A
+completed read barrier proves that, and so does an applied pop for the client. A client is
+*cancelled* by its timeout, by CLIENT UNBLOCK or by a disconnect. At most one request is in flight
+for a client, a barrier or a pop, and the client never finishes before that request has ended.
 
 ``kvstore/feeds/blocking/blocked_clients.py`` has the rules, and causes the events.
 """
@@ -19,18 +19,19 @@ class BlockedState(IntEnum):
     """What a blocked client waits for."""
 
     # Not in the wait queues yet.
-    NEW = auto()  # its keys are to be checked
-    CATCHING_UP = auto()  # a barrier is in flight
-    CAUGHT_UP = auto()  # its keys are to be checked again
+    NEW = auto()  # the client's keys have yet to be checked
+    CATCHING_UP = auto()  # a read barrier is in flight
+    CAUGHT_UP = auto()  # the barrier is done, and the keys must be checked again
     TRYING = auto()  # a pop is in flight, for an element that was there already
     # Queued by a primary that has yet to confirm that it still leads.
-    UNCONFIRMED = auto()  # its barrier is put off
-    CONFIRMING = auto()  # its barrier is in flight
+    UNCONFIRMED = auto()  # the read barrier is delayed
+    CONFIRMING = auto()  # the read barrier is in flight
     POPPING_UNCONFIRMED = auto()
     # Queued and caught up.
     WAITING = auto()
     POPPING = auto()
-    # Cancelled, queued or not. It still gets an element that was there in time.
+    # Cancelled, whether queued or not. The client still gets an element that was there before it
+    # was cancelled.
     CANCELLED_NEW = auto()
     CANCELLED_CATCHING_UP = auto()
     CANCELLED_CAUGHT_UP = auto()
@@ -38,7 +39,8 @@ class BlockedState(IntEnum):
     DONE = auto()
 
 
-# Enum attribute access is five times slower in Python 3.11.
+# Module-level names for the states, because enum attribute access is five times slower in Python
+# 3.11.
 (
     NEW,
     CATCHING_UP,
@@ -85,19 +87,19 @@ TRANSITIONS: Final[Mapping[str, Mapping[BlockedState, BlockedState]]] = {
         CANCELLED_NEW: CANCELLED_POPPING,
         CANCELLED_CAUGHT_UP: CANCELLED_POPPING,
     },
-    "pop_applied": {  # with or without an element
+    "pop_applied": {  # whether or not the pop found an element
         TRYING: CAUGHT_UP,
         POPPING_UNCONFIRMED: WAITING,
         POPPING: WAITING,
         CANCELLED_POPPING: CANCELLED_CAUGHT_UP,
     },
-    "pop_failed": {  # or its outcome is unknown
+    "pop_failed": {  # also used if the pop's outcome is unknown
         TRYING: NEW,
         POPPING_UNCONFIRMED: UNCONFIRMED,
         POPPING: WAITING,
         CANCELLED_POPPING: CANCELLED_NEW,
     },
-    # It comes from a timer or another thread, so every state allows it.
+    # A cancellation comes from a timer or another thread, so it can happen in any state.
     "cancel": dict.fromkeys((NEW, UNCONFIRMED), CANCELLED_NEW)
     | dict.fromkeys((CATCHING_UP, CONFIRMING), CANCELLED_CATCHING_UP)
     | dict.fromkeys((CAUGHT_UP, WAITING), CANCELLED_CAUGHT_UP)

@@ -17,12 +17,13 @@ from kvstore.protocol.replies import Argv
 
 
 class PopBatch:
-    """Pops that share a proposal."""
+    """Pops for blocked clients that are proposed together."""
 
     def __init__(self, pops: Sequence[tuple[BlockedClient, Argv]], *, is_early: bool) -> None:
         self._pops = pops
         self.clients = [client for client, _ in pops]
-        self.is_early = is_early  # proposed before the push was applied
+        # whether they were proposed before the push that feeds them was applied
+        self.is_early = is_early
         # Callbacks that start the reads waiting for these pops.
         self.deferred_reads: list[Callable[[], None]] = []
 
@@ -40,10 +41,10 @@ class PopBatch:
             try:
                 spec = lookup(argv)
                 keys = keys_of(spec, argv)
-            except KVError:  # a transaction
+            except KVError:  # not a single known command, such as a transaction
                 return True
             if "script" in spec.flags:
-                return True  # it may use keys that it does not declare
+                return True  # a script may use keys that it does not declare
             if not keys or any((database, key) in self._keys for key in keys):
                 return True  # a keyless command such as DBSIZE sees all keys
         return False
@@ -55,15 +56,16 @@ class InFlightPops:
     def __init__(self) -> None:
         # In log order. Read without the lock, so reads cost nothing while no pop is in flight.
         self.batches: list[PopBatch] = []
-        self._ended: list[PopBatch] = []  # those of ``batches`` whose outcome is known
+        # the batches whose outcome is known, until ``release_reads``
+        self._ended: list[PopBatch] = []
         self._lock = threading.Lock()  # guards ``batches`` and their deferred reads
 
     # ---- Any thread ----
 
     def call_after(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
         """Call ``begin`` once the pops that these (database, argv) reads could see are applied."""
-        # Wait twice, as one client may leave an element for the next. More rounds could starve the
-        # read.
+        # Wait for two rounds of pops, because one client's pop may leave an element for the next
+        # client. Waiting for more rounds could starve the read.
         self._defer(reads, partial(self._defer, reads, begin))
 
     def _defer(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
@@ -85,7 +87,10 @@ class InFlightPops:
         self._ended.append(batch)
 
     def release_reads(self) -> None:
-        """Start the reads behind the ended batches. Call it after proposing any further pops."""
+        """Start the reads that were waiting for the ended batches.
+
+        Call this after proposing any follow-up pops, so that the reads can wait for those too.
+        """
         while self._ended:
             batch = self._ended.pop()
             with self._lock:

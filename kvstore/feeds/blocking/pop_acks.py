@@ -1,29 +1,32 @@
 """Acknowledgment of blocking pops, so that an element is requeued if its client never gets it.
 
-Between a pop and its reply lie a commit and the network. If the client is gone by then, the element
-goes back to where it was.
+The package's docstring explains deliveries. ``kvstore/state/unacked_pops.py`` has their log
+commands.
 
-Rule 1: a popped element stays in the state until its reply has reached the client (``DELIVER`` and
-``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So some node can always requeue it: this node
-if it has no record of the delivery, or the primary if this node is gone. That is certain only once
-another process has replaced it. Otherwise the delivery must be overdue, and this node silent.
-A primary that hears no majority may be the one that is cut off, so it begins to wait anew.
-Rule 2: a reply has reached a client that has sent anything since, or whose host has acknowledged it.
-The latter counts after ``ASSUME_READ_S``, as node and client may be killed together.
+Rule 1: a popped element stays in the state from ``DELIVER`` until its reply has reached the client
+(``DELIVERED``). So some node can always requeue it. The client's node does so if it has no record of
+the delivery. The primary does so if the client's node is gone. That is certain only once a new
+process of that node has connected. Otherwise the delivery must be overdue, and the node silent. A
+primary that hears from no majority may itself be the one that is cut off, so it restarts its timers.
+Rule 2: a reply has reached a client if the client has sent anything since, or if its host has
+acknowledged the bytes. The host's acknowledgment counts only ``ASSUME_READ_S`` after the reply was
+sent, because node and client may be killed together before the client reads it.
 Rule 3: when a connection ends, an element goes back only if it was certainly not read. A TCP reset
 does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
-Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that it
-was not requeued. It checks when the pop is applied, and again just before the reply.
-Rule 5: an element that a batch session does not acknowledge returns within a minute. That of a plain
-client returns when the client is gone (``kvstore/system/keepalive.py``).
+Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that the
+element was not requeued. It checks when the pop is applied, and again just before the reply.
+Rule 5: if a client with a batch session does not acknowledge an element, the element is requeued
+within a minute. For any other client, it is requeued only when the client is gone
+(``kvstore/system/keepalive.py``).
 
 So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
-Redis, it is lost if its client dies with the reply unread, or if the reply crosses a reset.
+Redis, it is lost if its client dies with the reply unread, or if the reply crosses a TCP reset.
 
-Neither happens in a batch session, where nothing is assumed. Its client commits ``ONCE ACK`` through
-any node before it uses the element, and the log decides between that and a requeue. If the client
-leaves before the reply to that is sent, the element is requeued too (``UNACK``). If its caller is
-interrupted later than that, the client sends ``ONCE NACK``.
+Neither happens to a client with a batch session, because it acknowledges explicitly. It commits
+``ONCE ACK`` through any node before it uses the element, and the log's order decides between that
+and a requeue. If the client leaves before the reply to its ``ONCE ACK`` is sent, the element is
+requeued too (``UNACK``). If the application's call is interrupted after that reply, the client
+library sends ``ONCE NACK``.
 """
 
 from __future__ import annotations
@@ -54,13 +57,19 @@ from raft.util.clock import RealDeadline
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-# Gets the error of a proposal, or None once it is applied.
+# A callback that gets a proposal's error, or None once the proposal is applied.
 OnOutcome = Callable[[RaftError | None], None]
 
 POLL_S: Final = 0.05  # how often to check whether replies have arrived
-ASSUME_READ_S: Final = 0.1  # the time for a client to read a reply, or to die first
-ACK_DELAY_S: Final = 0.01  # if the node is killed meanwhile, the element is delivered twice
-DRAIN_S: Final = 2.0  # how long a stopping node waits for the log, which may have no majority
+# A reply counts as read no sooner than this after it was sent. That gives the client time to read
+# it, or to die first.
+ASSUME_READ_S: Final = 0.1
+# How long an acknowledgment waits for another write whose commit it can share. If the node is
+# killed meanwhile, the element is delivered twice.
+ACK_DELAY_S: Final = 0.01
+# How long a stopping node waits for its acknowledgments and requeues to commit. The wait is limited
+# because the cluster may have no majority.
+DRAIN_S: Final = 2.0
 
 
 class Delivery:
@@ -70,18 +79,23 @@ class Delivery:
         self, name: bytes, database: int, request: Argv, *, is_acked_by_client: bool = False
     ) -> None:
         self.name = name
-        self.is_acked_by_client = is_acked_by_client  # with ONCE ACK
+        # true in a batch session, which sends ONCE ACK
+        self.is_acked_by_client = is_acked_by_client
         self.database = database
         self.request = request  # the pop command
-        self.reply: Reply = None  # kept only for UNACK
-        self.checked_s = 0.0  # when it was last known not to be requeued
+        self.reply: Reply = None  # kept only in a batch session, so that UNACK can undo the pop
+        self.checked_s = 0.0  # when the element was last known not to have been requeued
         self.sent_s = 0.0
-        self.unack_args: Argv = ()  # set if it is to be requeued by UNACK
-        self.is_settled = False  # acknowledged, or lost
+        self.unack_args: Argv = ()  # the arguments of UNACK, once that must requeue the element
+        self.is_settled = False  # whether it was acknowledged, or given up for a requeue
 
 
 class PopTimer:
-    """The timeout of an element on its way to a batch session. A slow transfer never reaches it."""
+    """The timeout for a batch session to acknowledge a popped element.
+
+    It restarts whenever more of the reply reaches the client's host, so a slow transfer does not
+    time out.
+    """
 
     __slots__ = ("_left_bytes", "_progress_s")
 
@@ -90,7 +104,10 @@ class PopTimer:
         self._left_bytes = 0.0
 
     def is_overdue(self, left_bytes: float, now_s: float) -> bool:
-        """Call this periodically, with the bytes that have yet to reach the host."""
+        """Whether the timeout has passed. Call this periodically.
+
+        ``left_bytes`` is how much of the reply has yet to reach the client's host.
+        """
         if left_bytes < self._left_bytes:
             self._progress_s = now_s
         self._left_bytes = left_bytes
@@ -109,10 +126,10 @@ class PopAcks:
         defer_if_closed: Callable[[Callable[[], None]], bool],
         owner_timeout_s: float,
     ) -> None:
-        """``defer_if_closed`` is the ``WriteGate``'s.
+        """``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``).
 
-        The primary requeues a delivery after ``owner_timeout_s``, if it has not heard from its node
-        for as long.
+        The primary requeues a delivery that is older than ``owner_timeout_s``, if it has not heard
+        from the delivery's node for that long either.
         """
         self._clock = node.clock
         self._node = node
@@ -123,7 +140,8 @@ class PopAcks:
         self._owner = DeliveryOwner(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
         self._known: set[bytes] = set()  # the names of our deliveries that may be in the state
-        # Queued by any thread for ``raft-loop``: deliveries that are sent, acknowledged, or to UNACK.
+        # Any thread appends to these three queues, and ``raft-loop`` drains them. They hold the
+        # deliveries whose reply was sent, those that need DELIVERED, and those that need UNACK.
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
@@ -131,11 +149,12 @@ class PopAcks:
         self._acks_due_s = math.inf  # when the queued acknowledgments get a commit of their own
         self._is_draining = False
         self.step = Step(node.loop, self._propose_due)
-        self._retry = node.loop.call_at(math.inf, self.step.schedule)  # after a failed proposal
-        # When ``cron`` first saw each delivery in the state. Owned by its thread.
+        # A timer for retrying after a failed proposal.
+        self._retry = node.loop.call_at(math.inf, self.step.schedule)
+        # When ``cron`` first saw each delivery in the state. Only the cron thread uses this.
         self._seen_s: dict[bytes, float] = {}
-        self._orphans: set[bytes] = set()  # that the last ``cron`` has found
-        self._requeuing: set[bytes] = set()  # those whose REQUEUE has no outcome yet
+        self._orphans: set[bytes] = set()  # the orphaned deliveries that the last ``cron`` found
+        self._requeuing: set[bytes] = set()  # the deliveries whose REQUEUE is in flight
 
     # ---- Any thread ----
 
@@ -150,20 +169,29 @@ class PopAcks:
         return delivery, [b"DELIVER", name, *request]
 
     def disown(self, delivery: Delivery) -> None:
-        """Drop a delivery that has no known reply. If it is in the state anyway, it is requeued."""
+        """Forget a delivery whose reply will not be sent.
+
+        If the state has the delivery, ``cron`` then finds it orphaned and requeues the element.
+        """
         self._known.discard(delivery.name)
 
     def may_be_requeued(self, since_s: float) -> bool:
-        """Whether the primary may have given up on this node, and requeued a pop, since that time.
+        """Whether enough time has passed since ``since_s`` that the primary may have requeued a
+        pop.
 
-        Each of the two checks of rule 4 gets half of the timeout.
+        The primary does that after this node has been silent for the owner timeout. This is checked
+        twice per pop, when it is applied and just before the reply, so each check allows half of
+        the timeout.
         """
         return self._clock.now_s() - since_s > self._owner_timeout_s / 2
 
     def catch_up(self, on_done: Callable[[bool], None]) -> None:
-        """Call ``on_done`` with True once ``is_pending`` reflects all requeues so far, or with False."""
-        # A no-op, as there is no such delivery. But it shows the primary that this node is alive,
-        # and any earlier requeue precedes it in the log.
+        """Commit a no-op, so that ``is_pending`` reflects all requeues so far.
+
+        ``on_done`` is called with True once the no-op is applied, or with False if it fails.
+        """
+        # This is a no-op, because no delivery has the new name. But it shows the primary that this
+        # node is alive, and any earlier requeue precedes it in the log.
         write = NO_ENVELOPE, [b"DELIVERED", delivery_name(self._owner, next(self._numbers))]
 
         def on_outcome(error: RaftError | None) -> None:
@@ -175,7 +203,10 @@ class PopAcks:
         self._propose_write(write, on_outcome)
 
     def confirm(self, delivery: Delivery) -> bool:
-        """Wait for ``catch_up``, and return whether the delivery is still pending. Not on raft-loop."""
+        """Catch up with the log, and return whether the delivery is still pending.
+
+        This blocks, so it must not be called on ``raft-loop``.
+        """
         done: SimpleQueue[bool] = SimpleQueue()
         self.catch_up(done.put)
         has_caught_up = done.get()
@@ -187,13 +218,13 @@ class PopAcks:
         return delivery.name in self._machine.store.deliveries
 
     def on_popped(self, delivery: Delivery, reply: Reply) -> None:
-        """Record the result of a pop that is pending."""
+        """Record that a pop has returned an element, and that the element has not been requeued."""
         delivery.checked_s = self._clock.now_s()
         if delivery.is_acked_by_client:
             delivery.reply = reply
 
     def start_timer(self) -> PopTimer:
-        """The timeout of an element whose reply was just sent."""
+        """Start the acknowledgment timeout for an element whose reply was just sent."""
         return PopTimer(self._clock.now_s())
 
     def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
@@ -240,8 +271,8 @@ class PopAcks:
     def _propose_due(self) -> None:
         """Propose the queued acknowledgments and requeues, and set the timer for the next poll.
 
-        Nobody waits for an acknowledgment. So it waits a moment for a write or pop whose commit it
-        can share.
+        No client waits for an acknowledgment. So it is delayed a little, in case a write or pop
+        comes along whose commit it can share.
         """
         if not (self._acked or self._lost or self._sent):
             return
@@ -278,7 +309,10 @@ class PopAcks:
     def _on_proposed(
         self, deliveries: Sequence[Delivery], retry_queue: deque[Delivery], error: RaftError | None
     ) -> None:
-        """Forget the deliveries, or on failure queue them for a later iteration. Any thread."""
+        """Handle the outcome of DELIVERED or UNACK. Any thread.
+
+        On success the deliveries are forgotten. On failure they go back into ``retry_queue``.
+        """
         if error is not None:
             retry_queue.extend(deliveries)
             if self._retry.when_s == math.inf:
@@ -305,7 +339,8 @@ class PopAcks:
         waiting = [name for name in names if name not in self._requeuing]
         overdue = [name for name in waiting if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
-        if not self._orphans.issuperset(lost):  # without a primary, each call finds the same ones
+        # Log only new orphans. While there is no primary, each call finds the same ones again.
+        if not self._orphans.issuperset(lost):
             text = "requeuing elements that clients may not have received: count=%d"
             log.info(text, len(lost))
         self._orphans = set(lost)
@@ -315,7 +350,7 @@ class PopAcks:
             self._propose_requeues(due)
 
     def _propose_requeues(self, names: Sequence[bytes]) -> None:
-        """After a failure, the next ``cron`` finds these deliveries again."""
+        """Propose REQUEUE for these deliveries. If that fails, the next ``cron`` finds them again."""
         self._requeuing.update(names)
         writes: list[Write] = [(NO_ENVELOPE, [b"REQUEUE", name]) for name in names]
         try:
@@ -324,27 +359,32 @@ class PopAcks:
             self._requeuing.difference_update(names)
 
     def _is_orphaned(self, name: bytes) -> bool:
-        """Whether no process knows the delivery any more."""
+        """Whether the process that made this delivery has forgotten it, or is known to have ended."""
         owner = delivery_owner(name)
         if owner == self._owner:
             return name not in self._known
         return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
 
     def _is_primary_without_majority(self) -> bool:
-        # Heartbeats may be half a timeout apart, and their answers take a round trip more.
+        # Allow three quarters of the timeout. Heartbeats may be half a timeout apart, and their
+        # answers need a round trip on top of that.
         node, within_s = self._node, 0.75 * self._owner_timeout_s
         return node.is_leader and not node.membership.has_quorum(
             self._members_heard_within(within_s)
         )
 
     def _members_heard_within(self, duration_s: float) -> set[str]:
-        """This primary, and the members that have answered it. An open connection proves nothing."""
+        """Return this primary's id, and the ids of the members that have answered it within this
+        time.
+
+        Only answers count, because a node that hangs keeps its connections open.
+        """
         members = self._node.status().members
         heard = {each.member.member_id for each in members if (each.silent_s or 0) < duration_s}
         return {self._owner.member_id, *heard}
 
     def _of_silent_nodes(self, names: Sequence[bytes]) -> list[bytes]:
-        """Those deliveries whose nodes do not answer this primary."""
+        """Return the deliveries among ``names`` whose nodes have stopped answering this primary."""
         heard = self._members_heard_within(self._owner_timeout_s)
         found = [name for name in names if delivery_owner(name).member_id not in heard]
         if found:

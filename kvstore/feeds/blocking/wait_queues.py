@@ -39,18 +39,20 @@ class WaitQueues(Generic[W]):
         by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]],
         is_passed_over: Callable[[W], bool] = lambda _: False,
     ) -> None:
-        """``by_key`` is an empty dict for the queues, which others may read.
+        """``by_key`` is an empty dict in which the queues are kept, so that the store can read it
+        too.
 
-        A client that ``is_passed_over`` gets no element now, but keeps its position.
+        A client for which ``is_passed_over`` returns True gets no element now, but keeps its
+        position.
         """
         self._is_passed_over = is_passed_over
         # Invariant: no queue is empty, and each key has at least one.
         self.by_key = by_key
-        # The key reserved for a client, until ``release_reservation``.
+        # For each client whose pop is under way, the key of the element that is reserved for it.
         self._reservations: dict[W, bytes] = {}
         self._reservation_counts = Counter[bytes]()
         self.targets = Counter[bytes]()  # the destination lists of blocked moves
-        # The keys that clients wait on, with the list end that they pop from.
+        # The number of blocked clients for each pair of a key and the list end that they pop from.
         self.ends = Counter[tuple[bytes, bytes]]()
 
     def enqueue(self, client: W, wait_entries: WaitTargets) -> None:
@@ -108,20 +110,27 @@ class WaitQueues(Generic[W]):
                         continue
                     self._reserve(client, key)
                     yield client, request
-                # An element rotated into the same list is available to the next client.
+                # Count the element as taken if it is reserved at this key. An exception is a move
+                # from a list to itself, which leaves the element available to the next client.
                 left -= self._reservations[client] == key != destination_of(request)
 
     def reserve_pushed(self, argv: Argv) -> Iterator[tuple[W, Argv]]:
-        """Reserve the elements of a write that is not applied yet. Yields clients with commands."""
+        """Reserve the elements of a push that is not applied yet. Yields each client with its
+        command.
+        """
         if len(argv) < 2 or argv[1] not in self.by_key or not (pushed := pushed_elements(argv)):
             return
         key, (kind, count) = argv[1], pushed
         for queue, waiting in self.by_key[key].items():
             if queue.kind is not kind or (kind is STREAM and queue.group is None):
-                continue  # XREAD takes nothing, so it needs no entry
+                # The clients wait for another type, or are in XREAD, which takes nothing and so
+                # needs no pop.
+                continue
             for client in islice(filter(self._can_take, waiting), count):
                 if destination_of(waiting[client]) in self.by_key:
-                    return  # it feeds other clients: ``clients_to_serve`` serves them together
+                    # This client's move would feed other blocked clients. Leave it to
+                    # ``clients_to_serve``, which serves them all together.
+                    return
                 self._reserve(client, key)
                 yield client, waiting[client]
 
@@ -144,9 +153,11 @@ class PipelineSplitter:
 
     def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
-        # Awaited keys used so far, each with the command's name.
+        # The keys with blocked clients that the pipeline has used so far, each with the name of the
+        # command that used it.
         self._fed_keys: dict[bytes, str] = {}
-        self._may_feed_all = False  # after SWAPDB, or a script that declares no keys
+        # Set after SWAPDB or a script that declares no keys, because these may write any key.
+        self._may_feed_all = False
 
     def must_split_before(self, argv: Argv) -> bool:
         """Whether this command could see an element that a blocked client should get first."""
@@ -171,15 +182,17 @@ class PipelineSplitter:
     def _order_matters(self, name: str, key: bytes) -> bool:
         """Whether running this command before serving the blocked clients changes any result.
 
-        It does not for a queue that is filled at one end and emptied at the other, so such pushes
-        can be batched.
+        The order does not matter for a list that is pushed at one end and popped at the other, so
+        such pushes can be batched.
         """
         if key in self._queues.targets:
             return True
         if key not in self._fed_keys:
             return False
         if self._fed_keys[key] != name:
-            return True  # the key may hold another type until it is emptied
+            # A different command may need another type, which the key can have only once blocked
+            # clients have emptied it.
+            return True
         if name == "XADD":
             return False
         end = _PUSHED_END.get(name)
@@ -193,8 +206,9 @@ def clients_to_serve(
 ) -> Mapping[W, Argv | KVError]:
     """Return the clients to serve from these ready keys, in Redis' order, with their commands.
 
-    An element moved to another list (BLMOVE) may unblock a client there, which is served after all
-    clients of the keys that were already ready. If another node is faster, it finds nothing.
+    An element that BLMOVE moves to another list may unblock a client there. That client is served
+    after all clients of the keys that were already ready. Its pop finds nothing if another node
+    takes the element first.
     """
     found: dict[W, Argv | KVError] = {}
     incoming: Counter[tuple[int, bytes]] = Counter()

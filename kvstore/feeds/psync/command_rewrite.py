@@ -6,13 +6,16 @@ Rule 2: a replica gets only commands that Redis 7.0 knows and that mean the same
 depends on the time, on randomness, or on a generated id.
 Rule 3: a small change stays small. A whole collection is sent only if a command has recreated it.
 Rule 4: this code only reads. The store is in the middle of an entry, and ``Keyspace.get`` would
-delete an expired key: check ``is_alive`` first.
+delete an expired key, so check ``is_alive`` first.
 
-A replica never expires a key itself, but waits for a DEL. It knows expiries only as Unix times, so
-if the members' clocks are changed, its TTLs are off by that much until the keys are rewritten.
-Redis 7.0 has no field expiry, so an expired field becomes an HDEL. A field's expiry is sent in a
-script that is a no-op there: all replicas get the same bytes, and an unknown command would abort
-their MULTI.
+A replica never expires a key itself, but waits for a DEL. It knows expiries only as Unix times. So
+if the members' clocks are changed, the replica's TTLs are off by that much until the keys are
+rewritten.
+
+Redis 7.0 has no expiry for hash fields, so an expired field becomes an HDEL. A field's expiry is
+sent inside a Lua script, which sets it on newer replicas and does nothing on 7.0. The script is
+needed because all replicas get the same bytes, and an unknown command would abort a replica's
+MULTI.
 """
 
 from __future__ import annotations
@@ -77,20 +80,21 @@ class CommandRewriter:
         self._store = store
 
     def rewrite(self, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys) -> list[Argv]:
-        """Return the replica's commands for one applied command, as an ``ApplyObserver`` sees it.
+        """Return the commands that a replica must execute for one applied command.
 
-        The replica has ``database`` selected before and after them.
+        The arguments are those of ``ApplyObserver.on_command``. The replica has ``database``
+        selected before and after the returned commands.
         """
         name = argv[0].upper()
         if name == b"DELIVER":
             argv = argv[2:]
             name = argv[0].upper()
         if name == b"LEVEL":
-            return []  # it changes only how values are stored
+            return []  # a new cluster level changes only how values are stored
         if isinstance(reply, KVError):
             return self._recreate_keys(database, touched)
         if (touched.expired or not reply) and self._are_all_deleted(touched):
-            # The command itself may have been a no-op.
+            # The command may have done nothing but find expired keys, so send only the deletions.
             return self._recreate_keys(database, touched)
         if name in _VERBATIM_COMMANDS:
             found = [argv]
@@ -138,8 +142,8 @@ def _wrap_in_select(selected: int, database: int, argv: Argv) -> list[Argv]:
 def _del_commands_by_database(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
     """Return one DEL per database.
 
-    The keys are sorted, because the order in which a CLOCK entry finds them depends on how this
-    node got its state.
+    The keys are sorted so that all nodes produce the same bytes. The order in which a node finds
+    expired keys depends on how it got its state.
     """
     return [
         command
@@ -176,14 +180,20 @@ def _rewrite_set(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """With differing scores, BYLEX depends on Redis' encoding, so send the result instead."""
+    """Send ZRANGESTORE as it is, but with BYLEX send the resulting set instead.
+
+    If the scores differ, the result of BYLEX depends on how Redis encodes the set.
+    """
     if b"BYLEX" not in (arg.upper() for arg in argv[5:]):
         return [argv]
     return [_recreate_or_delete(keys, argv[1])]
 
 
 def _rewrite_zremrangebylex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Send the whole set if its scores differ. That is rare: Redis leaves the result unspecified."""
+    """Send ZREMRANGEBYLEX as it is if all scores are equal, and otherwise send the whole set.
+
+    With differing scores, Redis leaves the result unspecified, so that case is rare.
+    """
     if keys.is_alive(argv[1]):
         members = open_sorted_set(keys, argv[1])
         (_, first), (_, last) = members.at_ranks((0, len(members) - 1))
@@ -202,7 +212,11 @@ def _rewrite_expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _rewrite_libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Send all function libraries at once, as the log does. No other system key reaches this."""
+    """Rewrite a change of the function libraries into a command that replaces all of them.
+
+    The log holds them in one system key. Changes of other system keys are not reported to this
+    function.
+    """
     libraries = decode_libraries(argv[3])
     if not libraries:
         return [[b"FUNCTION", b"FLUSH"]]
@@ -229,7 +243,8 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
 def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Return commands that set the named fields to their current state.
 
-    A field that has expired but is not purged yet still exists on a replica.
+    Missing fields are deleted explicitly, because a field that has expired here still exists on a
+    replica until it is purged.
     """
     key = argv[1]
     if not keys.is_alive(key):
@@ -249,7 +264,11 @@ def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
 def _field_expiry_commands(
     keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None
 ) -> list[Argv]:
-    """Return the command that sets the expiries of these fields, or of all fields, if any."""
+    """Return the command that sets the expiries of these hash fields, or of all if ``names`` is
+    None.
+
+    The list is empty if none of them has an expiry.
+    """
     value, context = keys.peek(key), keys.context
     if context.level < FIELD_EXPIRY_LEVEL or not next_field_expiries(value):
         return []
@@ -314,7 +333,11 @@ def _rewrite_xtrim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _rewrite_policy_trim(keys: Keyspace, key: bytes) -> list[Argv]:
-    """The commands for a trim under DELREF or ACKED, which may have skipped entries."""
+    """Return the commands for a stream trim with the DELREF or ACKED policy; [] for other trims.
+
+    Redis 7.0 has no such policies. ACKED may skip entries, so a trim to the new length is not
+    enough.
+    """
     touched = keys.dirty.modified
     if touched is None or not touched.trimmed_ids:
         return []
@@ -327,7 +350,7 @@ def _rewrite_policy_trim(keys: Keyspace, key: bytes) -> list[Argv]:
 
 
 def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
-    """XDELEX and XACKDEL as XDEL and XACK."""
+    """Rewrite XDELEX and XACKDEL as XDEL and XACK."""
     key, is_xackdel = argv[1], argv[0].upper() == b"XACKDEL"
     policy, numbers = parse_xackdel(argv) if is_xackdel else parse_xdelex(argv)
     results = [*zip(numbers, reply, strict=True)]
@@ -342,7 +365,7 @@ def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 
 
 def _xack_commands(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[Argv]:
-    """An XACK for each group, with those of these ids that are not pending there."""
+    """Return an XACK for each consumer group, with the given ids that are not pending in it."""
     found: list[Argv] = []
     for group in all_groups(stream):
         pending = {each.id for each in group.find_all_pending(numbers)}
@@ -352,7 +375,7 @@ def _xack_commands(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[A
 
 
 def _rewrite_xnack(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Released entries go to a consumer with an empty name, as in a dump."""
+    """Rewrite XNACK. As in a dump, the released entries go to a consumer with an empty name."""
     return _sync_pending_entries(keys, argv[1], argv[2], b"", parse_xnack(argv).entry_ids)
 
 
@@ -360,8 +383,11 @@ def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    for key, entries in () if reply is NULL_ARRAY else reply:  # CLAIM may only have built its index
-        # An entry that was deleted stays pending as it was.
+    # The reply may be null although the command has changed something: CLAIM may have built its
+    # index.
+    for key, entries in () if reply is NULL_ARRAY else reply:
+        # Skip the entries that were deleted from the stream, because their pending state does not
+        # change.
         ids = [entry_id for entry_id, fields, *_ in entries if fields is not NULL_ARRAY]
         found += _sync_pending_entries(
             keys, key, options.group, options.consumer, map(parse_id, ids)

@@ -1,11 +1,11 @@
 """Full sync: RDB snapshots for Redis replicas.
 
 The state is saved, and a subprocess converts it to RDB while the node keeps serving. One snapshot
-is made at a time and shared by all replicas that need it. Later replicas reuse it while the stream
-still has everything after it.
+is made at a time and shared by all replicas that need it. Later replicas reuse it as long as the
+replication stream's backlog has everything after it.
 
-Rule: a client that wants only the file, as a backup, gets one that was started after its request.
-So it contains every write acknowledged before.
+Rule: a client that wants only the file, as a backup, gets a snapshot that was started after its
+request. So the file contains every write that was acknowledged before the request.
 """
 
 from __future__ import annotations
@@ -36,10 +36,12 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-# The prefix of the temporary directories. A start deletes them, so no user must choose such a name.
+# The prefix of the temporary directories. A node deletes all directories with this prefix when it
+# starts, so it must be a name that no user would choose.
 FOLDER: Final = "rdb.partial-"
 CHUNK_BYTES: Final = 256 * 1024
-# How long a snapshot is reused. After that, sending the backlog may take longer than a new one.
+# How long a snapshot is reused. After that, sending the backlog may take longer than making a new
+# snapshot.
 FRESH_S: Final = 60.0
 # A replica that requests full syncs repeatedly backs off exponentially, up to this.
 BACKOFF_S_MAX: Final = 60.0
@@ -61,7 +63,8 @@ def temporary_rdb(
 
     Raises OSError or FullSyncError.
     """
-    # The subprocess copies the state and writes as much again.
+    # Reserve twice the state's size, because the subprocess copies the state and then writes the
+    # RDB file.
     with (
         machine.disk.grant(2 * reader.size_bytes, Purpose.DUMP),
         TemporaryDirectory(dir=machine.disk.directory, prefix=FOLDER) as folder,
@@ -76,7 +79,9 @@ def temporary_rdb(
 
 
 def rdb_without_keys(libraries: bytes | None) -> bytes:
-    """An RDB file with only the function libraries, given as the state stores them."""
+    """Return an RDB file with only the function libraries. ``libraries`` is their system key's
+    value.
+    """
     records = libraries_to_rdb_records(decode_libraries(libraries)) if libraries else b""
     no_checksum = bytes(8)
     return MAGIC + b"%03d" % VERSION + records + bytes((END,)) + no_checksum
@@ -86,14 +91,14 @@ class RdbSnapshot:
     """One RDB file for full syncs, complete once ``done`` is set."""
 
     def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect, clock: Clock) -> None:
-        """``stream`` retains everything from its current offset until ``release``."""
+        """Make ``stream`` keep everything after its current offset, until ``release`` is called."""
         self._clock = clock
         self.number = number  # snapshots are numbered in starting order
         self.dialect = dialect
         self._stream = stream
         stream.set_replica_offset(self, stream.offset)
         self.done = threading.Event()
-        self.stream_id, self.offset = b"", 0  # the stream position that follows it
+        self.stream_id, self.offset = b"", 0  # where a replica continues after loading the file
         self.size_bytes = 0
         self.made_s = 0.0
         self.error = ""
@@ -114,7 +119,9 @@ class RdbSnapshot:
             with temporary_rdb(reader, machine, self.dialect) as path:
                 on_written(path)
                 self._fd = os.open(path, os.O_RDONLY)
-                # It stays open while any replica needs it. The event loop may be the last to let go.
+                # The file stays open as long as any replica refers to this snapshot. The last
+                # reference may be dropped on the event loop, so the file must be closed without
+                # stalling it.
                 finalize(self, close_in_steps, self._fd).atexit = False
         finally:
             reader.close()
@@ -131,7 +138,11 @@ class RdbSnapshot:
             raise FullSyncError(self.error)
 
     def is_usable(self, stream: ReplicaStream, min_number: int, dialect: Dialect) -> bool:
-        """Whether it is still being made, or is fresh, matches the arguments and precedes ``stream``."""
+        """Whether to hand this snapshot to a replica, instead of starting a new one.
+
+        A snapshot that is still being made always qualifies. A finished one must be recent, have
+        the right number and dialect, and end at an offset from which ``stream`` can continue.
+        """
         if not self.done.is_set():
             return True
         if self.number < min_number or self.dialect is not dialect:
@@ -154,14 +165,18 @@ class RdbSnapshots:
     def __init__(
         self, open_snapshot: Callable[[], SnapshotReader], machine: StoreMachine, clock: Clock
     ) -> None:
-        """``open_snapshot`` saves the state first. The files are in ``directory``, unlinked."""
+        """``open_snapshot`` saves the state and returns a reader for it.
+
+        The RDB files are written to the data directory, and unlinked once they are open.
+        """
         self._clock = clock
         self._open_snapshot = open_snapshot
         self._machine = machine
         self._lock = threading.Lock()
         self._last: RdbSnapshot | None = None
         self.count = 0  # snapshots started
-        self.on_written: Callable[[Path], None] = lambda _: None  # before any client gets the file
+        # Called with the path of each finished file, before any client gets it.
+        self.on_written: Callable[[Path], None] = lambda _: None
         # Folders are left over if the node was killed during a snapshot.
         for folder in machine.disk.directory.glob(f"{FOLDER}*"):
             shutil.rmtree(folder, ignore_errors=True)
@@ -169,8 +184,8 @@ class RdbSnapshots:
     def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:
         """Return a snapshot that ``stream`` continues from. Raises FullSyncError.
 
-        One in progress is returned whatever its number and dialect. If those don't fit, wait for it
-        and call again.
+        If a snapshot is being made, it is returned even if its number or dialect does not fit. The
+        caller must then wait for it to finish, and call again.
         """
         with self._lock:
             if stream is None:
@@ -239,7 +254,8 @@ class SyncBackoff:
         if now_s > last_s + BACKOFF_RESET_S:
             count = 0
         pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, BACKOFF_S_MAX)
-        # It may have disconnected while waiting for an earlier one.
+        # ``last_s`` may be in the future, if the replica disconnected while an earlier request was
+        # delayed. So limit the delay again.
         delay_s = min(max(0.0, last_s + pause_s - now_s), BACKOFF_S_MAX)
         self._seen[address] = count + 1, now_s + delay_s
         if len(self._seen) > TRACKED_REPLICAS_MAX:

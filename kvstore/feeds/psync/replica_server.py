@@ -1,12 +1,12 @@
 """Serves PSYNC to Redis and Valkey replicas, and to tools that act like one.
 
-A replica resumes the stream from its offset, on any node, or starts with a full sync. Its
-connection's thread then sends new data, at most 50 times a second. Replication is
-asynchronous: nothing waits for the replica.
+A replica resumes the replication stream from its offset, on any node, or starts with a full sync.
+Its connection's thread then sends new data, at most 50 times a second. Replication is asynchronous:
+nothing waits for the replica.
 
-A system key records whether the stream exists (``kvstore/state/replica_stream.py``). The first
-replica starts it. Nodes with replicas propose its heartbeats, and the primary ends it after a long
-time without one.
+A system key records whether the stream exists (``kvstore/state/replica_stream.py``). The stream
+starts when the first replica attaches. Nodes with replicas propose the stream's heartbeats, and the
+primary ends the stream after a long time without a heartbeat.
 """
 
 from __future__ import annotations
@@ -45,23 +45,25 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 HEARTBEAT_S: Final = 10.0  # as in Redis, whose replicas give up after 60 s of silence
-# How long a secondary leaves the heartbeat to the primary.
+# A secondary waits this much longer before it proposes a heartbeat, so that the primary can go
+# first.
 HEARTBEAT_GRACE_S: Final = 1.0
-# Redis frees its backlog after the same time without a replica.
+# The stream ends after this long without a replica. Redis frees its backlog after the same time.
 IDLE_S_MAX: Final = 3600.0
 PROPOSE_PAUSE_S: Final = 2.0
 CHUNK_BYTES: Final = 1024 * 1024
-# The pause between chunks of the stream. Each costs a thread switch and two system calls, which
-# matters on a small machine. It adds this much replication lag.
+# The pause between chunks of the stream. Each chunk costs a thread switch and two system calls,
+# which matters on a small machine. The pause adds this much replication lag.
 SEND_INTERVAL_S: Final = 0.02
 ACK_POLL_S: Final = 0.25  # how often to read a replica's ACKs
 KEEPALIVE_S: Final = 1.0  # between newlines to a replica that waits for a full sync
 
 _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECASE)
 _ACK_BYTES_MAX: Final = 64
-_DIGITS_MAX: Final = 20  # of an offset
+_DIGITS_MAX: Final = 20  # the length limit for an offset in PSYNC
 
-# Computes the stream's new system key value, under the store lock. None: no change.
+# Computes the new value of the stream's system key, or None for no change. It is called under the
+# store lock.
 StreamUpdate = Callable[[ReplicaStream | None], bytes | None]
 # What an RDB file without keys holds: see REPLCONF rdb-filter-only.
 RdbFilter = Literal["functions", "nothing"]
@@ -84,10 +86,10 @@ class RedisReplica:
         """``port`` is the replica's REPLCONF listening-port."""
         self._clock = clock
         self.host, self.port = host, port
-        self.rdb_only = rdb_only  # it wants only the file, as a backup
+        self.rdb_only = rdb_only  # whether the client wants only the RDB file, as a backup
         self.rdb_filter = rdb_filter
-        self.dialect = dialect  # the RDB format that it is known to read
-        self.was_warned_of = False  # logged that it may lose hash field expiry
+        self.dialect = dialect  # the RDB format that the replica is known to read
+        self.was_warned_of = False  # whether the warning about lost field expiries was logged
         self.state = "wait_bgsave"  # Redis' state name; later "send_bulk" and "online"
         self.offset = 0  # the last acknowledged offset
         self.last_input_s = self._clock.now_s()
@@ -121,7 +123,7 @@ class ReplicaServer:
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``defer_if_closed`` is the ``WriteGate``'s."""
+        """``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``)."""
         self._clock = node.clock
         self._node = node
         self._machine = machine
@@ -134,8 +136,9 @@ class ReplicaServer:
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer = StreamWriter(machine, self._wake_replicas)
-        # The last heartbeat and when it was seen, and the time of the last proposal.
+        # The stream's offset and checksum at its last heartbeat, and when ``cron`` first saw them.
         self._beat: tuple[StreamOffsetChecksum | None, float] = None, self._clock.now_s()
+        # when ``cron`` last proposed an update
         self._proposed_s = 0.0
         machine.add_observer(self._writer)
 
@@ -158,11 +161,16 @@ class ReplicaServer:
     # ---- Threads client-N ----
 
     def serve(self, replica: RedisReplica, argv: Argv) -> Iterator[bytes]:
-        """Yield everything that a replica gets after PSYNC or SYNC, until it must resync. Raises OSError."""
+        """Yield the bytes to send to a replica after PSYNC or SYNC. Raises OSError.
+
+        An empty item tells the caller to flush. The iterator ends when the replica must sync again.
+        """
         yield b""  # flush all earlier replies first
         with self._attached_lock:
             self.attached = (*self.attached, replica)
-        self._node.peers.expect_commits()  # ``kvstore/service/commit_waiters.py`` renews it
+        # Ask the primary to announce commits at once. ``kvstore/service/commit_waiters.py`` renews
+        # the request.
+        self._node.peers.expect_commits()
         try:
             yield from self._serve(replica, argv)
         except (RaftError, FullSyncError) as error:
@@ -184,7 +192,7 @@ class ReplicaServer:
             log.info("partial sync replica=%s:%d offset=%d", replica.host, replica.port, offset)
             self.partial_count += 1
             yield b"+CONTINUE %b\r\n" % stream.id
-            yield b""  # flush: the next write may be far away
+            yield b""  # flush now, because the next write may be a long time away
         else:
             self.partial_error_count += bool(stream_id)
             stream_id, offset = yield from self._send_full_sync(replica, with_id=len(argv) > 1)
@@ -230,7 +238,8 @@ class ReplicaServer:
         while (left_s := until_s - self._clock.now_s()) > 0:
             time.sleep(min(left_s, KEEPALIVE_S))
             yield from _keepalive(replica)
-        # Backup clients use SYNC, and older ones give no other sign.
+        # A backup needs a snapshot that starts after its request. Older backup clients don't send
+        # REPLCONF rdb-only, so treat every SYNC as a backup.
         needs_new = replica.rdb_only or not with_id
         snapshot = yield from self._await_snapshot(
             replica, self._snapshots.count + 1 if needs_new else 0
@@ -255,7 +264,7 @@ class ReplicaServer:
         return snapshot.stream_id, snapshot.offset
 
     def _warn_of_field_expiry(self, replica: RedisReplica) -> None:
-        """Warn once if hash fields expire, and this replica is not known to understand that."""
+        """Log one warning if hash fields have expiries, and this replica may not support them."""
         if replica.was_warned_of or replica.dialect is not Dialect.REDIS_7_0:
             return
         if any(keys.expiring_hashes_count for keys in self._machine.store.databases):
@@ -310,7 +319,7 @@ class ReplicaServer:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether there is a stream, or a snapshot of one."""
+        """Whether a replication stream or a cached RDB snapshot exists."""
         return self.stream is not None or self._snapshots.needs_cron
 
     def cron(self) -> None:
@@ -386,7 +395,7 @@ def _keepalive(replica: RedisReplica) -> Iterator[bytes]:
 
 
 def _parse_psync(argv: Argv) -> tuple[bytes, int]:
-    """Return the stream id in PSYNC, and how many of its bytes the replica has."""
+    """Return the stream id in a PSYNC, and how many bytes of that stream the replica has."""
     if len(argv) < 3 or not (argv[2].isdigit() and len(argv[2]) < _DIGITS_MAX):
         return b"", 0
     return argv[1], int(argv[2]) - 1

@@ -31,7 +31,7 @@ def _encode_select(database: int) -> bytes:
 
 
 class StreamWriter(ApplyObserver):
-    """Writes the replication stream of a node's store, while that has one."""
+    """Writes each applied command to the store's replication stream, as long as one exists."""
 
     def __init__(self, machine: StoreMachine, on_new_data: Callable[[], None]) -> None:
         """``on_new_data`` is called, without the store lock, when the stream may have grown."""
@@ -67,7 +67,9 @@ class StreamWriter(ApplyObserver):
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
         assert self._stream is not None
-        if self._stream.is_invalid:  # or every command might fail again
+        # Write nothing more to an invalid stream. The fault that invalidated it could recur with
+        # every command.
+        if self._stream.is_invalid:
             return
         commands = [*map(encode_request, self._rewriter.rewrite(database, argv, reply, touched))]
         if database and commands:

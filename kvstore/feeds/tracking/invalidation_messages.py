@@ -15,7 +15,8 @@ from kvstore.protocol.resp import encode_push
 
 CHANNEL: Final = b"__redis__:invalidate"
 
-Invalidations = Sequence[Sequence[bytes] | None]  # the keys of each message; None: everything
+# The keys of each invalidation message. None stands for a message that invalidates everything.
+Invalidations = Sequence[Sequence[bytes] | None]
 
 
 class InvalidationReceiver(Protocol):
@@ -49,8 +50,9 @@ def _by_prefix(cache: ClientCache, keys: Iterable[bytes]) -> Invalidations:
 def encode_invalidations(
     invalidations: Invalidations, listener: InvalidationReceiver, *, is_redirected: bool
 ) -> bytes:
-    """Encode the messages, or return b"" if the client can't get them: RESP2 needs a subscribed
-    redirect target.
+    """Encode the messages for this listener, or return b"" if it can't receive them.
+
+    A RESP2 client can receive them only if it is a redirect target and has a subscription.
     """
     if listener.protocol == 3:
         header = [b"invalidate"]
@@ -59,7 +61,8 @@ def encode_invalidations(
     else:
         return b""
     protocol = listener.protocol
-    # Most messages have one key, and a format encodes these several times as fast.
+    # Most messages have one key. Filling in a prepared format string encodes those several times
+    # faster.
     one_key = encode_push([*header, []], protocol).removesuffix(b"*0\r\n") + b"*1\r\n$%d\r\n%b\r\n"
     return b"".join(
         [

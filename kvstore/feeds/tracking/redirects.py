@@ -1,12 +1,13 @@
 """CLIENT TRACKING REDIRECT to a client on another node, the *target*.
 
-Invalidations travel as app messages, which can be lost, and a lost one would leave a cache stale
-forever. So both nodes send heartbeats that list their redirections and message counts.
+Invalidations travel as messages between the nodes, outside the log. These can be lost, and a lost
+one would leave a cache stale forever. So both nodes send heartbeats that list their redirections
+and message counts.
 
-Rule 1: a redirection ends if a message is missing, or if the other node is gone, silent, or does
-not know it.
-Rule 2: the target's node then disconnects the target. Clients that rely on it flush their caches,
-as after any loss of that connection.
+Rule 1: a redirection ends if a message is missing, or if the other node is gone, is silent, or does
+not know the redirection.
+Rule 2: the target's node then disconnects the target. The applications that rely on the target flush
+their caches, as they do whenever that connection is lost.
 Rule 3: the tracking clients' node tells them that the redirect is broken.
 """
 
@@ -32,7 +33,8 @@ from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 HEARTBEAT_S: Final = 0.2  # the minimum interval
-HEARTBEAT_GAP_S_MAX: Final = 1.0  # a longer one means that this node was suspended
+# A longer gap between two runs of ``cron`` means that this node was suspended.
+HEARTBEAT_GAP_S_MAX: Final = 1.0
 
 # The app message types.
 _INVALIDATE: Final = b"DROP"
@@ -66,8 +68,8 @@ class _Redirection:
     """One end of a redirection between this node and another."""
 
     name: bytes  # the target's id and a random token
-    member_id: MemberId  # of the other node
-    last_heartbeat_s: float  # from the other node
+    member_id: MemberId  # the node at the other end
+    last_heartbeat_s: float  # when the other node's last heartbeat arrived
     count: int = 0  # invalidation messages so far
     needs_flush: bool = False  # the target missed a message, so it must drop everything
 
@@ -89,13 +91,14 @@ class Redirects:
         self._on_target_lost = on_target_lost
         self._clock = node.clock
         self._last_cron_s = node.clock.now_s()
-        self._now_s = 0.0  # time that excludes suspensions of this node
+        self._now_s = 0.0  # a clock that stands still while this node is suspended
         self._setup_lock = threading.Lock()  # held while the peers are queried
         self._pending_name = b""  # the redirection being set up
-        self._lock = lock  # guards the two below
+        self._lock = lock  # guards ``_outgoing`` and ``_incoming``
         self._outgoing: dict[int, _Redirection] = {}  # by target id
         self._incoming: dict[int, dict[bytes, _Redirection]] = {}  # by target id and name
-        # Lost remote targets. Clearing their clients' keys is slow, so ``cron`` does it.
+        # The ids of remote targets whose redirection has ended. Untracking the keys of their
+        # clients is slow, so it is left to ``cron``.
         self._lost: deque[int] = deque()
         # The handlers of app messages, by type.
         self.message_handlers: Mapping[bytes, Callable[..., None]] = {
@@ -142,7 +145,9 @@ class Redirects:
     # ---- Any thread ----
 
     def _begin_locked(self, name: bytes, member_id: MemberId) -> _Redirection:
-        if not self.needs_cron:  # the time without redirections is nobody's silence
+        # ``cron`` does not run while there are no redirections. Don't count that time as silence of
+        # the other node.
+        if not self.needs_cron:
             self._last_cron_s = self._clock.now_s()
         self._node.internal.note_activity()
         return _Redirection(name, member_id, self._now_s)
@@ -160,7 +165,7 @@ class Redirects:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether there is a redirection, or one has yet to be cleared."""
+        """Whether a redirection exists, or a lost target has yet to be handled."""
         return bool(self._outgoing or self._lost) or any([*self._incoming.values()])
 
     def cron(self) -> None:
@@ -170,11 +175,14 @@ class Redirects:
             return
         self._last_cron_s += passed_s
         self._now_s += min(passed_s, HEARTBEAT_GAP_S_MAX)
-        # As long as a node may take to notice that it has no primary (docs/adr/0025).
+        # End a redirection after two election timeouts of silence. A node may take just as long to
+        # notice that it has lost its primary, so caches are no staler than without a redirect.
         since_s = self._now_s - 2 * self._node.config.election_timeout_max_s
         me, ended = self._node.identity.member_id.encode(), list[bytes]()
         known: defaultdict[MemberId, list[bytes]] = defaultdict(list)
-        with self._lock:  # so that no invalidation comes between the count and the heartbeat
+        # Hold the lock, so that no invalidation is sent between reading a count and sending the
+        # heartbeat with it.
+        with self._lock:
             for each in (
                 *self._outgoing.values(),
                 *chain.from_iterable(map(dict.values, self._incoming.values())),
@@ -254,7 +262,9 @@ class Redirects:
         keys = [each for each in invalidations if each is not None]
         text = encode_argvs(0, keys) if len(keys) == len(invalidations) else b""
         outgoing.count += 1
-        text = text if len(text) <= APPEND_BYTES_MAX else b""  # a larger one becomes a full flush
+        # An empty text tells the target to flush its whole cache. Send that if the keys don't fit
+        # in a message.
+        text = text if len(text) <= APPEND_BYTES_MAX else b""
         # If the message is lost, the other node soon notices the gap.
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 

@@ -4,12 +4,12 @@ This node records the keys that a tracking client reads. It observes the applied
 (``kvstore/state/local/apply_observers.py``) and sends an invalidation for each change.
 
 Rule 1: a key is tracked before the client reads it.
-Rule 2: invalidations are then held until the reply is sent. So a client never keeps a value that
-was replaced after the read. If the change came before the read, it needlessly drops a fresh value
-and reads it again.
+Rule 2: the client's invalidations are then held until the reply is sent. So a client never keeps a
+value that was replaced after the read. If the change came before the read, the client needlessly
+drops a fresh value and reads it again.
 
-So it does not matter whether a read runs in the store, the log or a script.
-``kvstore/feeds/tracking/tracking_table.py`` maps keys to clients.
+With these rules, it does not matter whether a read runs directly on the store, through the log, or
+in a script. ``kvstore/feeds/tracking/tracking_table.py`` maps keys to clients.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from raft.node import RaftNode
 
 KEYS_PER_LOCK_MAX: Final = 1000  # keys tracked or untracked per hold of the lock
-# Deletions that no client made, although they may be in a client's entry.
+# Deletions that no client made, although they may share a log entry with a client's writes. NOLOOP
+# must not hide them.
 _SYSTEM_DELETIONS: Final = frozenset((b"EVICT", b"PURGE"))
 
 
@@ -77,9 +78,12 @@ class Tracker(ApplyObserver):
         self.table = TrackingTable()
         self._clients: dict[ClientCache, TrackingClient] = {}
         self._targets: dict[int, CacheSet] = {}  # by target id: the clients that redirect to it
-        # Clients to notify of the entries being applied.
+        # The clients with new invalidations from the entries being applied. ``on_applied`` sends
+        # those.
         self._changed: CacheSet = {}
-        self._is_all_invalidated = False  # nothing can have been read since ``invalidate_all``
+        # True from ``invalidate_all`` until the next read or applied entry. It avoids flushing
+        # empty caches again and again.
+        self._is_all_invalidated = False
         # Redirections to and from other nodes.
         self.redirects = Redirects(node, find, self._on_target_lost, lock=self.lock)
 
@@ -120,7 +124,9 @@ class Tracker(ApplyObserver):
                 self.table.untrack(cache, keys[start : start + KEYS_PER_LOCK_MAX])
 
     def _set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
-        if mode.redirect:  # first: ``is_target`` takes no lock, and the target may stay the same
+        # Add the new target before removing the old one. They may be the same, and ``is_target``
+        # reads the dict without the lock.
+        if mode.redirect:
             self._targets.setdefault(mode.redirect, {})[cache] = None
         if (old := cache.mode.redirect) and old != mode.redirect:
             del self._targets[old][cache]
@@ -130,7 +136,10 @@ class Tracker(ApplyObserver):
         cache.has_lost_target = False
 
     def begin_reply(self, cache: ClientCache, keys: Iterable[bytes] = ()) -> None:
-        """Track the keys about to be read, and hold the client's invalidations until ``stop_holding_invalidations``."""
+        """Track the keys that a client is about to read, and start holding its invalidations.
+
+        They are held until ``stop_holding_invalidations``, so that none overtakes the reply.
+        """
         with self.lock:
             cache.awaits_reply, self._is_all_invalidated = True, False
         left = iter(() if cache.mode.broadcasts else keys)
@@ -144,16 +153,18 @@ class Tracker(ApplyObserver):
             cache.invalidate_all()
 
     def skip_own_writes(self, cache: ClientCache, entries: range) -> None:
-        """For NOLOOP, drop the invalidations caused by these entries, which hold only the client's
-        writes.
+        """For NOLOOP, drop the invalidations that the client's own writes have caused.
+
+        ``entries`` are the indexes of log entries that hold only this client's writes.
         """
         if cache.mode.no_loop:
             with self.lock:
                 cache.skip_own_writes(entries)
 
     def take_messages(self, cache: ClientCache) -> bytes:
-        """Return the invalidations to send with the reply, so that they precede the client's next
-        request.
+        """Return the client's pending invalidations, encoded, to be sent along with its reply.
+
+        The client then has them before it sends its next request.
         """
         if cache.mode.redirect or not cache.has_invalidations:
             return b""
@@ -163,17 +174,18 @@ class Tracker(ApplyObserver):
     def stop_holding_invalidations(self, cache: ClientCache) -> None:
         """Stop holding invalidations, now that all replies are sent."""
         cache.awaits_reply = False
-        if cache.has_invalidations:  # otherwise the next invalidation is sent by whoever causes it
+        # Send the invalidations that were held. Later ones are sent by the thread that causes them.
+        if cache.has_invalidations:
             with self.lock:
                 self._send_invalidations([cache])
 
     # ---- Any thread ----
 
     def limit_keys(self, keys_max: int) -> None:
-        """Limit the number of tracked keys; 0 means no limit. Must be quick, as the log waits for it.
+        """Limit the number of tracked keys; 0 means no limit.
 
-        If many keys are over the limit, all caches are flushed: evicting them one by one takes
-        seconds.
+        This must be quick, because applying the log waits for it. So if many keys are over the
+        limit, all caches are flushed. Evicting the keys one by one would take seconds.
         """
         with self.lock:
             self.table.keys_max = keys_max
@@ -205,7 +217,9 @@ class Tracker(ApplyObserver):
             with self.lock:
                 caches = [*self._targets.get(target_id, ())]
             for cache in caches:
-                self._untrack_all(cache)  # notify once, not again at the next change
+                # Untrack the keys, so that the client is notified only once, and not again when
+                # they change.
+                self._untrack_all(cache)
             with self.lock:
                 for cache in caches:
                     cache.invalidate_all()
@@ -222,7 +236,7 @@ class Tracker(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        return True  # it is an observer only while a client has tracking on
+        return True  # the tracker is registered only while a client has tracking on
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         with self.lock:

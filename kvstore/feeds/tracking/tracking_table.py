@@ -15,7 +15,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 KEYS_MAX: Final = 1_000_000  # Redis' default
-KEYS_BYTES_MAX: Final = 64 << 20  # of key names: clients may read long ones that do not exist
+# The limit for the total size of the tracked key names. It is needed because clients may read long
+# keys that do not exist.
+KEYS_BYTES_MAX: Final = 64 << 20
 # The most pending invalidations per client. Beyond that, its whole cache is flushed.
 PENDING_MAX: Final = 10_000
 # Stands in for the log index of a change that no client wrote.
@@ -43,8 +45,9 @@ class ClientCache:
         self.invalidated: dict[bytes, tuple[int, int]] = {}
         self.needs_flush = False  # everything is invalid
         self.awaits_reply = False  # invalidations are held until the reply is sent
-        self.has_lost_target = False  # its redirect target is gone
-        self.has_caching_override = False  # CLIENT CACHING applies to its next command
+        self.has_lost_target = False  # whether the client's redirect target is gone
+        # whether CLIENT CACHING applies to the client's next command
+        self.has_caching_override = False
 
     @property
     def has_invalidations(self) -> bool:
@@ -74,7 +77,7 @@ class TrackingTable:
         self.items_count = 0  # (key, client) pairs
         self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
         self._prefix_lengths = Counter[int]()  # a key is looked up once for each length
-        self._bytes = 0  # of the keys
+        self._bytes = 0  # the total size of the tracked key names
 
     def set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
         """Change a client's mode and prefixes. Its tracked keys stay."""
@@ -103,8 +106,8 @@ class TrackingTable:
         """Evict the oldest keys while over the limit. Returns the caches invalidated by that."""
         invalidated: CacheSet = {}
         while len(self.tracked) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
-            # Evict in batches: finding a dict's first key is slow after many deletions at the
-            # front.
+            # Evict in batches, because finding a dict's first key is slow after many deletions at
+            # the front.
             excess = len(self.tracked) - (self.keys_max or len(self.tracked))
             for old in [*islice(self.tracked, max(excess, 1 + self.keys_max // 1000))]:
                 self._invalidate_key(old, NO_CLIENT, invalidated)
@@ -157,7 +160,7 @@ class TrackingTable:
         self._set_trackers(key, tuple(remaining))
 
     def _set_trackers(self, key: bytes, caches: Caches) -> None:
-        """Reduce the caches that track a key to these."""
+        """Replace the caches that track a key with this subset of them."""
         self.items_count -= len(self.tracked[key]) - len(caches)
         if caches:
             self.tracked[key] = caches
@@ -169,7 +172,8 @@ class TrackingTable:
 def _queue_invalidation(caches: Caches, key: bytes, index: int, invalidated: CacheSet) -> None:
     """Queue an invalidation for a key that entry ``index`` changed. Adds the caches to ``invalidated``."""
     span = index, index
-    for cache in caches:  # a method call for each would take most of the time
+    # This loop is inlined, because a method call per cache would take most of the time.
+    for cache in caches:
         pending = cache.invalidated
         if (earlier := pending.setdefault(key, span)) is not span:
             pending[key] = min(earlier[0], index), max(earlier[1], index)
