@@ -1,8 +1,10 @@
 """AUTH and ACL.
 
-The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Users are defined in
-``kvstore/access/users.py``. SETUSER and DELUSER compute the resulting user first, and log only
-that: no password, and nothing that two versions could interpret differently.
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Users are
+defined in ``kvstore/access/users.py``.
+
+SETUSER and DELUSER compute the resulting user first, and write only that user to the Raft log. So
+the log has no password in clear text, and no rule that two versions could interpret differently.
 """
 
 from __future__ import annotations
@@ -72,9 +74,10 @@ def _all_users(client: Client) -> list[User]:
 def _update_user(
     service: Service, name: bytes, change: Callable[[User | None], User | None]
 ) -> bool:
-    """Replace a user with ``change(user)``; None deletes it. Returns False if there was nothing to do.
+    """Replace a user with ``change(user)``, or delete it if that returns None.
 
-    ``change`` gets the replicated user, without this node's own passwords.
+    ``change`` gets the replicated user, without the passwords from this node's own configuration.
+    Return False if nothing has changed.
     """
 
     def change_text(old: bytes) -> bytes | None:
@@ -88,27 +91,39 @@ def _update_user(
         return None if text == old else text
 
     update = service.proposer.update_system_key
-    if line := first_text(service.store, name):  # it is about to lose its record
+    # This is the first change of a user that the cluster was founded with. Save its original text
+    # first. It is needed later to tell whether the user's line in the ACL file was edited.
+    if line := first_text(service.store, name):
         update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
     return update(USER + name, USERS_LEVEL, change_text)
 
 
 def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
-    """Apply the rules of ACL SETUSER; returns whether the user has changed. Raises KVError or a RaftError."""
+    """Apply the rules of ACL SETUSER, and return whether the user has changed.
+
+    Raises KVError or a RaftError.
+    """
     if name != DEFAULT_USER.encode():
         return _update_user(
             service, name, lambda old: with_rules(old or new_user(decode_arg(name)), rules)
         )
     own = service.access.node_hashes
     is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
-    if given := suspects(service.store) & _hashes_of(rules, b">"):  # so these are no copies
+    # Older versions copied a node's own passwords into the replicated user, so some stored
+    # passwords are suspected of being such copies. A password that the command sets explicitly is
+    # no longer a suspect.
+    if given := suspects(service.store) & _hashes_of(rules, b">"):
         forget = partial(without_hashes, hashes=given)
         service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)
     return is_changed
 
 
 def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: User | None) -> User:
-    """The replicated ``default`` after these rules, at a node whose own passwords have these hashes."""
+    """Return the replicated user ``default`` after applying these rules.
+
+    ``own`` has the hashes of the passwords in this node's own configuration. The rules can't remove
+    those, and they are not copied into the replicated user.
+    """
     assert old is not None
     removed = _hashes_of(rules, b"<") | _hashes_of(rules, b"!")
     if removed & {*own} - {*old.passwords}:
@@ -117,7 +132,8 @@ def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: Use
             "variable: remove it there"
         )
     new = with_rules(old, rules)
-    # ACL LIST shows the hashes of the node's own passwords, and tools send its lines back.
+    # ACL LIST shows the hashes of the node's own passwords, and tools send its lines back as rules.
+    # Don't replicate a hash that has come back this way.
     echoed = {*own} - {*old.passwords} - _hashes_of(rules, b">")
     return replace(new, passwords=tuple(each for each in new.passwords if each not in echoed))
 
@@ -131,7 +147,8 @@ def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
 def _finish_change(client: Client, what: str, name: bytes) -> None:
     by = client.user.name if client.user else ""
     log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
-    # Once the primary has applied this, it accepts nothing under the old permissions.
+    # Wait until the change is applied. From then on the primary accepts no command under the old
+    # permissions.
     client.service.proposer.catch_up()
 
 
@@ -143,10 +160,13 @@ def _set_user(client: Client, argv: Argv) -> Reply:
 
 
 def repair_user(service: Service, argv: Argv, host: str) -> None:
-    """ACL SETUSER for a tool on ``host`` that has the cluster secret. Raises KVError or a RaftError."""
+    """Execute ACL SETUSER for a tool on ``host`` that has authenticated with the cluster secret.
+
+    Raises KVError or a RaftError.
+    """
     if service.settings.witness:
         raise NoPrimaryError("a witness has no users: ask another node")
-    # First, because the change may be committed although this node fails to say so.
+    # Log first, because the change may be committed even if the calls below raise.
     log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
     _apply_rules(service, argv[2], argv[3:])
     service.proposer.catch_up()
@@ -167,7 +187,7 @@ def _delete_users(client: Client, argv: Argv) -> Reply:
 
 
 def _find_user(client: Client, name: bytes) -> User | None:
-    """Return a user, even one that another node has just set."""
+    """Catch up and look up a user, so that a change just made through another node is seen."""
     client.service.proposer.try_catch_up()
     return client.service.access.find_user(decode_arg(name))
 
@@ -213,7 +233,8 @@ def _acl_cat_command_names(category: str, spec: CommandSpec) -> list[str]:
     names = [
         f"{spec.name}|{sub}" for sub in spec.subcommands if category in categories_of(spec, sub)
     ]
-    # In Redis a container is only @slow. COMMAND can be sent without a subcommand.
+    # As in Redis, a command with subcommands is itself listed only under @slow. COMMAND is an
+    # exception, because it can be sent without a subcommand.
     is_listed = not spec.subcommands or category == "slow" or spec.name == "COMMAND"
     return [spec.name, *names] if is_listed and category in categories_of(spec) else names
 

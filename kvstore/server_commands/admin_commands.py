@@ -155,7 +155,8 @@ def _status_fields(
         "status": "OK",
         "node_id": status.identity.node_id,
         "member_id": status.identity.member_id,
-        "cluster_id": status.identity.cluster_id or None,  # none while it waits to join one
+        # null until the node has joined a cluster
+        "cluster_id": status.identity.cluster_id or None,
         "host": settings.advertise_host,
         "port": settings.advertise_port,
         "peer_port": settings.advertise_peer_port,
@@ -170,7 +171,8 @@ def _status_fields(
         "state_hash": None if status.is_witness else f"{state_hash:016x}",
         "keys": len(store),
         "databases": store.databases.count,
-        "moved_to": str(other_shards[0].master) if other_shards else None,  # it has the keys now
+        # After a migration: the address of the store that has the keys now.
+        "moved_to": str(other_shards[0].master) if other_shards else None,
         "sessions": len(store.sessions) + len(store.sessions.batches),
         "voters": status.voters,
         "failures_tolerated": health.failures_tolerated,
@@ -297,7 +299,10 @@ def _has_same_client_address(one: Member, other: Member) -> bool:
 
 
 def _add_placeholder_learner(node: RaftNode, newcomer: Member) -> None:
-    """Add a learner that will be started later. It replaces this placeholder when it joins."""
+    """Add a placeholder learner for a node that will be started later.
+
+    When that node joins, it replaces the placeholder.
+    """
     members = node.settled_membership()
     known = _find_by_name(members, newcomer.node_id)
     if (
@@ -313,8 +318,8 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     """Add a node that asks to join. Idempotent.
 
     A new node becomes a learner, and a voter once it has caught up. If its name belongs to a dead
-    member, that member has lost its data directory and is removed first, so that its vote never
-    counts again. If that member is alive, the newcomer needs another name.
+    member, that member has lost its data directory. It is removed first, so that its vote never
+    counts again. If the member with that name is alive, the newcomer needs another name.
 
     For an existing member, the address is updated. But if another process is running as that
     member, one of the two has a copied data directory, and the request is refused.
@@ -341,7 +346,8 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     if former is not None and not node.peers.is_alive(former.member_id):
         others = members.without_member(former.member_id)
         _check_newcomer(node, others, newcomer)
-        # Otherwise the old directory, should it come back, could no longer help form a majority.
+        # Remove the old member only if the others have a majority without it. Otherwise the cluster
+        # may need the old data directory to come back, and the removal would rule that out.
         if not others.has_quorum(
             {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
         ):
@@ -353,11 +359,10 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
 
 
 def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) -> None:
-    """Raise BusyError unless the newcomer is reachable at its peer address and supports the cluster
-    level.
+    """Raise BusyError unless the newcomer is reachable and supports the cluster level.
 
-    An unreachable member would never hear from a primary. The newcomer may retry, since a firewall
-    can be opened.
+    A member that can't be reached at its peer address would never hear from a primary. The error
+    allows a retry, since the operator may yet open a firewall.
     """
     try:
         answer = node.peers.probe_address(newcomer)
@@ -365,7 +370,8 @@ def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) ->
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
-            # Version 0.1.0 leaves connections waiting while it joins.
+            # No answer is taken to mean version 0.1.0, which leaves incoming connections waiting
+            # while it joins.
             peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
             if peer_version.level >= (level := node.internal.cluster_level):
                 return
@@ -403,7 +409,8 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
         raise BadRequestError(objection)
     if newcomer.witness and node.internal.cluster_level < WITNESS_LEVEL:
         raise BusyError(NO_WITNESS_YET)
-    # One node and a witness are worse than one node.
+    # One data node plus a witness is less available than one node alone, because both would have to
+    # be up.
     if newcomer.witness and len(members.voters) < 2:
         raise BusyError("a witness can join once two nodes with data vote: start the second one")
 
@@ -453,7 +460,10 @@ def _parse_newcomer(
 
 
 def _parse_field(parse: Callable[[str], _Value], text: str) -> _Value:
-    """Parse part of an address by the same rules as the settings, because every node will dial it."""
+    """Parse a name, host or port by the same rules as the settings. Raises BadRequestError.
+
+    The check is strict because every node will connect to this address.
+    """
     try:
         return parse(text)
     except ValueError as error:
@@ -504,7 +514,8 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
 def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
     """Open a snapshot with every write acknowledged so far on any node. Raises KVError.
 
-    With ``whole``, use whatever this node has, even without a majority.
+    With ``whole``, skip the read barrier and use whatever this node has. That works without a
+    majority.
     """
     try:
         if not whole:
@@ -525,9 +536,9 @@ def stream_backup(
 ) -> Generator[bytes]:
     """Yield a JSON line, then the node's state in length-prefixed chunks, ending with length 0.
 
-    ``whole`` appends the rest of the log in the same format. Those entries may be uncommitted:
-    without a majority, nobody knows. If no slot is free or the disk is too full for the copy, the
-    only output is an error line.
+    ``whole`` appends the rest of the log in the same format. Those entries may be uncommitted,
+    which can't be determined without a majority. If too many backups are running or the disk is too
+    full for the copy, the only output is an error line.
     """
     if not slots.acquire(blocking=False):
         yield _error_line(BusyError("too many backups are in progress: try again later"))
@@ -568,7 +579,8 @@ def _backup_chunks(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Ite
                 yield _CHUNK_LENGTH.pack(len(data)) + data
             yield _CHUNK_LENGTH.pack(0)
     except (IndexError, OSError) as error:
-        # The log was compacted, or the disk can't be read. The receiver notices the missing end.
+        # The log was compacted, or the disk can't be read. No error can be sent in mid-stream, but
+        # the receiver notices that the final chunk is missing.
         log.warning("backup aborted: %s", error)
     finally:
         reader.close()

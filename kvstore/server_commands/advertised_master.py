@@ -21,11 +21,14 @@ from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
-# A connection that merely broke is back within this time. A dead process loses its connections in
-# both directions. If one direction is left, the other may need a handshake.
+# How long the leader's connection to the advertised master may be down before the leader takes over
+# that role. DEAD_S applies if the master seems dead, with no connection in either direction. A
+# connection that merely broke is back within that time. PARTITIONED_S applies if one direction is
+# still up, because the other may need time for a handshake.
 DEAD_S: Final = 0.1
 PARTITIONED_S: Final = 1.0
-CHANGE_S: Final = 1.0  # until another master is advertised, given a majority
+# The time within which another master is advertised, if a majority is up.
+CHANGE_S: Final = 1.0
 
 
 def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None:
@@ -38,14 +41,14 @@ def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None
 def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
     """Return the status as if the advertised master were the leader.
 
-    It is unchanged while this node can't serve, because then it names no master.
+    While this node can't serve, it names no master to clients, so the status is returned unchanged.
     """
     master = _find_member(status, advertised)
     if master is None or status.leader is None or not status.is_serving:
         return status
     role = Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER
     if master.is_leader and (status.role, status.leader) == (role, master.member):
-        return status  # as most often, and ``replace`` is slow
+        return status  # the usual case, which avoids the slow ``replace``
     return replace(
         status,
         role=role,
@@ -55,10 +58,10 @@ def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStat
 
 
 def without_other_learners(status: NodeStatus) -> NodeStatus:
-    """Return the status without other permanent learners, which serve only their local applications.
+    """Return the status without the permanent learners, except for this node itself.
 
-    Clients connect to every node that they are told of, but such a machine may be behind a firewall
-    or off at night. A learner's own clients still see it.
+    A permanent learner serves only the applications on its own machine. Clients connect to every
+    node that they are told of, but such a machine may be behind a firewall or off at night.
     """
     me = status.identity.member_id
     members = tuple(
@@ -70,7 +73,8 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
 def as_standalone(status: NodeStatus) -> NodeStatus:
     """Return the status as if this node were a master without replicas.
 
-    A proxy's client must neither go around the proxy, nor refuse it as a replica.
+    This is for the clients of kv-proxy. They must not learn addresses that would let them bypass
+    the proxy, and must not reject the proxy as a replica.
     """
     me = _find_member(status, status.identity.member_id)
     members = () if me is None else (replace(me, is_leader=True),)
@@ -83,7 +87,7 @@ def advertised_status(service: Service, *, is_proxied: bool = False) -> NodeStat
 
 
 def as_advertised(service: Service, status: NodeStatus, *, is_proxied: bool) -> NodeStatus:
-    """Like ``advertised_status``, for a status that the caller has already."""
+    """Convert a node status to the one that Redis clients should see."""
     if is_proxied:
         return as_standalone(status)
     status = without_other_learners(status)
@@ -95,7 +99,10 @@ def as_advertised(service: Service, status: NodeStatus, *, is_proxied: bool) -> 
 
 
 def await_advertised_status(service: Service) -> NodeStatus:
-    """Like ``advertised_status``, but wait up to CHANGE_S for a successor if the master has just died."""
+    """Return the node's status as Redis clients should see it.
+
+    If the advertised master has just died, wait up to CHANGE_S for its successor.
+    """
     status = advertised_status(service)
     until_s = service.clock.now_s() + CHANGE_S
     if status.leader is not None:
@@ -119,11 +126,14 @@ class MasterAdvertiser:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        # Since when the advertised master is unreachable.
+        # When the advertised master became unreachable, or None while it is reachable.
         self._missing_since_s: float | None = None
 
     def due_master(self) -> MemberId | None:
-        """Return this node's id if it leads and should be advertised now. Called periodically."""
+        """Return this node's id if it leads and should become the advertised master, else None.
+
+        Called periodically.
+        """
         service = self._service
         if (advertised := service.routing.master) == service.node.identity.member_id:
             self._missing_since_s = None

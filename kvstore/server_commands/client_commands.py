@@ -24,7 +24,7 @@ from kvstore.service.service import Service
 
 Filter = Callable[[Client], bool]
 
-# Redis' client types. None is a "master", because peers use a separate port.
+# Redis' client types. No client is of type "master", because peers use a separate port.
 _TYPES: Final[Mapping[bytes, Filter]] = {
     b"normal": lambda client: not (client.is_subscribed or client.replication.replica),
     b"pubsub": lambda client: client.is_subscribed,
@@ -42,7 +42,8 @@ def _client_type_filter(text: bytes) -> Filter:
 
 # ---- LIST ----------------------------------------------------------------------------------------
 
-LINES_PER_CHUNK: Final = 100  # about a millisecond's work, between yields to other threads
+# CLIENT LIST yields to other threads after this many lines, which take about a millisecond.
+LINES_PER_CHUNK: Final = 100
 
 
 @handles("CLIENT LIST")
@@ -85,7 +86,7 @@ def _format_lines(clients: Sequence[Client], requests: Mapping[Client, Argv]) ->
     for start in range(0, len(clients), LINES_PER_CHUNK):
         some = clients[start : start + LINES_PER_CHUNK]
         lines = "".join(f"{each.describe(requests.get(each, ()))}\n" for each in some)
-        yield lines.encode(errors="backslashreplace")  # names of users can have any bytes
+        yield lines.encode(errors="backslashreplace")  # a user name may contain any bytes
         time.sleep(0)
 
 
@@ -94,11 +95,11 @@ def _format_lines(clients: Sequence[Client], requests: Mapping[Client, Argv]) ->
 
 @handles("CLIENT KILL")
 def client_kill(client: Client, argv: Argv) -> Reply:
-    """CLIENT KILL by ``ip:port``, or by filters, which replies with the number killed."""
+    """CLIENT KILL by ``ip:port``, or by filters. The form with filters returns the number killed."""
     service = client.service
     if len(argv) == 3:
-        # Clients on different nodes can share this address. Kill both: the wrong one just
-        # reconnects.
+        # Clients on different nodes can have the same address. Kill them all, since a client that
+        # was not meant just reconnects.
         args: Argv = (b"ADDR", argv[2])
         own = _disconnect_clients(_clients_matching_filters(service, args), caller=client)
         answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own])
@@ -123,7 +124,7 @@ def client_kill(client: Client, argv: Argv) -> Reply:
 
 
 def _is_local_id(service: Service, client_id: int) -> bool:
-    """Whether no other node can have this client."""
+    """Whether this client id belongs to this node, so that no other node need be asked."""
     return client_id in service.clients or service.client_ids.is_own(client_id)
 
 
@@ -224,7 +225,8 @@ _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
 # ---- UNBLOCK -------------------------------------------------------------------------------------
 
 
-_ELSEWHERE, _UNBLOCKED, _NOT_BLOCKED = range(3)  # a node's answer about a client
+# A node's possible answers when it is asked to unblock a client.
+_ELSEWHERE, _UNBLOCKED, _NOT_BLOCKED = range(3)
 
 
 @handles("CLIENT UNBLOCK")

@@ -31,7 +31,7 @@ from kvstore.settings.noop_redis_settings import ALIASES
 
 log = logging.getLogger(__name__)
 
-SETTING_BYTES_MAX: Final = 1024  # every node stores every value
+SETTING_BYTES_MAX: Final = 1024  # the limit for one value, because every node stores every value
 
 
 @handles("CONFIG GET")
@@ -48,7 +48,8 @@ def _config_get(client: Client, argv: Argv) -> Reply:
                     found[each] = each.encode()
     if any(_canonical_name(name) in FOR_ALL_NODES for name in found):
         client.service.proposer.try_catch_up()
-    hidden = ("replicaof",) if client.is_proxied else ()  # see ``as_standalone``
+    # Hide the master's address from a client of kv-proxy, which must see a standalone server.
+    hidden = ("replicaof",) if client.is_proxied else ()
     return {
         arg: b"" if _canonical_name(name) in hidden else current_value(client.service, name)
         for name, arg in found.items()
@@ -64,7 +65,8 @@ def _config_set(client: Client, argv: Argv) -> Reply:
     """CONFIG SET. Either all new values take effect, or none."""
     service = client.service
     appliers: dict[str, ApplyChange] = {}
-    for_all: dict[str, bytes | None] = {}  # None: each node's own value
+    # The new values of cluster-wide settings. None restores each node's startup value.
+    for_all: dict[str, bytes | None] = {}
     for name, value in _parse_new_values(service, argv).items():
         newer = _canonical_name(name)
         new: bytes | None
@@ -72,8 +74,8 @@ def _config_set(client: Client, argv: Argv) -> Reply:
             new = PARAMETERS[newer].complete(service, value)
             appliers[newer] = prepare_change(service, newer, new)
         except ValueError as error:
-            # If "default" is itself a valid value, as for proc-title-template, it is taken
-            # literally.
+            # The value is invalid, but "default" restores the startup value. Where "default" is
+            # itself a valid value, as for proc-title-template, it was taken literally above.
             own = service.runtime_config.startup_values.get(newer)
             if own is None or value.lower() != b"default":
                 raise _set_failed_error(name, str(error)) from None
@@ -89,7 +91,10 @@ def _config_set(client: Client, argv: Argv) -> Reply:
 
 
 def _set_cluster_wide(client: Client, new: Mapping[str, bytes | None]) -> bool:
-    """Set values on all nodes. Returns False if a member is too old, so that they must stay local."""
+    """Set values on all nodes.
+
+    Return False if a member is too old for that. The caller then applies them on this node only.
+    """
     try:
         if replicated_config.set_cluster_wide(client.service, new):
             by = client.user.name if client.user else ""
@@ -150,7 +155,10 @@ def _reset_statistics(client: Client, argv: Argv) -> Reply:
 
 @handles("CONFIG REWRITE")
 def _rewrite(client: Client, argv: Argv) -> Reply:
-    """CONFIG REWRITE: nothing to write, as cluster-wide settings are always persisted."""
+    """CONFIG REWRITE: write nothing, because cluster-wide settings are always persisted.
+
+    It fails if a setting was changed on this node only, because a restart would lose that change.
+    """
     if names := replicated_config.unpersisted_names(client.service):
         raise BadRequestError(
             f"{', '.join(names)}: the new value holds until this node stops. To keep it, set it where "

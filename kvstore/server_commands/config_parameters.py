@@ -1,7 +1,9 @@
-"""The parameters of CONFIG: the rows of ``Settings`` that have a Redis name, and Redis' other ones.
+"""The table of parameters for CONFIG GET and CONFIG SET.
 
-Some of those others describe this store's guarantees. ``kvstore/settings/noop_redis_settings.py`` has
-the ones without effect. ``kvstore/server_commands/replicated_config.py`` replicates new values to all nodes.
+It has the fields of ``Settings`` that have a Redis name, and Redis' other parameters. Some of the
+latter report this store's guarantees, and the rest have no effect
+(``kvstore/settings/noop_redis_settings.py``). ``kvstore/server_commands/replicated_config.py``
+replicates new values to all nodes.
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ class Parameter(NamedTuple):
     """One CONFIG parameter's getter and setter."""
 
     get: Callable[[Service], object]
-    # Validates a new value and returns a function that applies it, or raises ValueError. None: the
-    # parameter can't change at runtime.
+    # Validates a new value and returns a function that applies it, or raises ValueError. It is None
+    # if the parameter can't change at runtime.
     set: Callable[[Service, bytes], ApplyChange] | None = None
     immutable_reason: str = IMMUTABLE
     # Merges a partial value with the current one. Raises ValueError.
@@ -47,7 +49,7 @@ class Parameter(NamedTuple):
 
 
 def _parameter_of(row: Setting) -> Parameter:
-    """Return the parameter for a row of ``Settings``."""
+    """Return the CONFIG parameter for one declared setting of ``Settings``."""
 
     def get(service: Service) -> str:
         return row.type.show(getattr(service.settings, row.field))
@@ -70,7 +72,11 @@ def _no_change() -> None:
 
 
 def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
-    """Accept, as a no-op, a value that promises no more than is true. Otherwise raise ValueError."""
+    """Return a no-op change if ``is_satisfied``, and otherwise raise ValueError with ``reason``.
+
+    This is for parameters that can't be changed. CONFIG SET accepts a value if the store already
+    guarantees what it asks for.
+    """
     if not is_satisfied:
         raise ValueError(reason)
     return _no_change
@@ -79,7 +85,11 @@ def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
 def _guarantee(
     get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
 ) -> Parameter:
-    """Return a parameter that can't promise more than ``weakest`` once ``flag`` has lowered it to that."""
+    """Return a parameter that reports a guarantee of this store, such as ``appendonly``.
+
+    CONFIG SET never changes it. It accepts any valid value, unless the node was started with
+    ``flag``, which lowers the guarantee to ``weakest``. Then it accepts only that value.
+    """
 
     def accept(service: Service, text: bytes) -> ApplyChange:
         is_satisfied = parse(text) == weakest or get(service) != weakest
@@ -95,13 +105,13 @@ def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
 
 
 def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
-    """Accepted without effect: ``--max-request-bytes`` bounds what is buffered for a client."""
+    """Accept any valid size, and change nothing. ``--max-request-bytes`` is the real limit."""
     parse_bytes(text, 1024 * 1024)
     return _no_change
 
 
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
-    """The limits of all classes, with new ones for those in ``text``."""
+    """Return client-output-buffer-limit for all client classes, updated with those in ``text``."""
     limits = parse_limits(text)
     service.proposer.try_catch_up()  # another node may just have set another class
     return format_limits({**service.settings.buffer_limits, **limits}).encode()
@@ -112,7 +122,10 @@ def _accept_empty_requirepass(service: Service, text: bytes) -> ApplyChange:
 
 
 def _get_replica_read_only(service: Service) -> str:
-    """StackExchange.Redis sends no write to a replica that says yes."""
+    """Return "no" if secondaries accept writes.
+
+    StackExchange.Redis sends no write to a replica that reports "yes".
+    """
     return "no" if service.serves_as_secondary else "yes"
 
 
@@ -207,7 +220,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = dict(
     sorted((_OWN | {older: _OWN[newer] for older, newer in ALIASES.items()}).items())
 )
 
-# What CONFIG SET changes, and where.
+# The parameters that CONFIG SET can change, and whether a change applies to one node or to all.
 SCOPES: Final = {
     **dict.fromkeys(SETTABLE, Scope.CLUSTER),
     **{name: row.scope for name, row in BY_REDIS_NAME.items() if row.scope is not Scope.START},
@@ -224,5 +237,6 @@ def prepare_change(service: Service, name: str, value: bytes) -> ApplyChange:
     """Validate a new value, and return the function that applies it. Raises ValueError."""
     change = PARAMETERS[name].set
     if change is None or current_value(service, name) == value:
-        return _no_change  # tools write back what they have read
+        # Always accept the current value, because tools write back what they have read.
+        return _no_change
     return change(service, value)

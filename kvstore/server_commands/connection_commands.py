@@ -30,7 +30,8 @@ from kvstore.server_commands.discovery_commands import is_serving_primary
 from kvstore.server_commands.registration import handles
 from kvstore.server_commands.subcommands import check_max_args
 
-# redis-py and Jedis enable client-side caching only from this version on (docs/adr/0025).
+# The Redis version that HELLO reports. redis-py and Jedis enable client-side caching only from this
+# version on (docs/adr/0025).
 HELLO_VERSION: Final = b"7.4.0"
 
 
@@ -56,10 +57,13 @@ def echo(client: Client, argv: Argv) -> Reply:
 def select(client: Client, argv: Argv) -> Reply:
     number, service = parse_database(argv[1]), client.service
     if service.settings.witness:
-        return OK  # clients send it before they ask for the master
+        # A witness has no databases. But clients send SELECT before they ask for the master, so
+        # accept it.
+        return OK
     if service.store.databases.count <= number < service.settings.databases:
         client.require_thread()
-        # The periodic health checks would do this soon anyway.
+        # This node is configured with more databases than the cluster has yet. Add them now. The
+        # periodic health checks would do that soon anyway.
         service.proposer.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)
     return OK
@@ -120,7 +124,8 @@ def hello(client: Client, argv: Argv) -> Reply:
             "AUTH <user> <pass> option can be used to authenticate the client and select the RESP "
             "protocol version at the same time"
         )
-    if client.cache is not None:  # no message in the old protocol may come after the reply
+    # Hold invalidations until the reply is sent, so that none in the old protocol follows it.
+    if client.cache is not None:
         client.service.feeds.tracking.begin_reply(client.cache)
     client.protocol, client.name = protocol, name
     return {
@@ -136,7 +141,8 @@ def hello(client: Client, argv: Argv) -> Reply:
 
 def _hello_role(client: Client) -> bytes:
     if client.service.settings.witness:
-        return b"sentinel"  # as in ROLE: it has no data to be a master or a replica of
+        # As in ROLE, a witness is a Sentinel, because it has no data.
+        return b"sentinel"
     is_master = client.is_proxied or is_serving_primary(advertised_status(client.service))
     return b"master" if is_master else b"replica"
 
@@ -144,7 +150,9 @@ def _hello_role(client: Client) -> bytes:
 # ---- CLIENT --------------------------------------------------------------------------------------
 
 
-NAME_BYTES_MAX: Final = 1024  # many lists keep a copy of a client's name
+# The length limit of a client's name. It is needed because the slow log and other records keep
+# copies of the name.
+NAME_BYTES_MAX: Final = 1024
 
 
 def _checked_name(name: bytes) -> bytes:
@@ -201,7 +209,7 @@ def _unpause(client: Client, argv: Argv) -> Reply:
     return OK
 
 
-# How many replies each mode skips, including its own.
+# How many replies each mode of CLIENT REPLY skips, including the reply to that command itself.
 _REPLIES_TO_SKIP: Final = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}
 
 
@@ -210,7 +218,8 @@ def _client_reply(client: Client, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode not in _REPLIES_TO_SKIP:
         raise syntax_error()
-    if client.command_state is IN_EXEC and mode != b"ON":  # it would swallow the reply to EXEC
+    # Inside a transaction, OFF or SKIP would suppress the reply to EXEC.
+    if client.command_state is IN_EXEC and mode != b"ON":
         raise BadRequestError(
             f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
         )

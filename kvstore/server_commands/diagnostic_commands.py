@@ -29,7 +29,7 @@ from kvstore.statistics.stats import LatencyTracker
 
 @handles("MONITOR")
 def monitor(client: Client, argv: Argv) -> Reply:
-    """MONITOR. The reply is a push, like everything that follows."""
+    """MONITOR. Its OK is sent as a push, like the lines that follow, so nothing is returned."""
     client.service.feeds.monitors.add(client)
     return None
 
@@ -78,8 +78,10 @@ _RESET_SLOWLOG_QUERY: Final = ClusterQuery("FORGET SLOW", _reset_local_slow_log)
 
 
 def _query_slow_logs(client: Client, count: int) -> tuple[Sequence[_NodeSlowLog], _NodeSlowLog]:
-    """Return all nodes' slow logs, and the one to use for replicated commands: the primary's if it
-    answers.
+    """Return the slow logs of all nodes that answer, and the primary's separately.
+
+    Every node may record a replicated command, so those are taken from one node only. If the
+    primary does not answer, another node stands in for it.
     """
     found = client.service.cluster_queries.query_all(_SLOWLOG_QUERY, b"%d" % count).found
     answers = [_NodeSlowLog.decode(args) for args in found]

@@ -5,16 +5,17 @@ nodes are a Redis Cluster with one shard that owns all slots. The master is the 
 else the primary: see ``kvstore/server_commands/advertised_master.py``.
 
 Rule 1: a node names a master only while it can serve. If it is cut off or stalled, the others may
-have chosen another one.
-Rule 2: Sentinel clients are told of replicas only if every node serves every client. They read from
-replicas without READONLY, which a secondary may refuse. With no replicas, most read from the
-master.
+have chosen another master.
+Rule 2: Sentinel clients are told of replicas only if every node serves every client. Such clients
+read from replicas without sending READONLY, which a secondary may otherwise refuse. If they are told
+of no replicas, most clients read from the master.
 Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
-Rule 4: a proxy's client gets no answer, which would lead it around the proxy.
+Rule 4: these commands are refused for a client of kv-proxy, because the addresses in a reply would
+let it bypass the proxy.
 
 The replies match Redis 7.0. Pure functions build them from a status in which the master is the
-leader, and the handlers at the end supply that status. ``kvstore/execution/retrying_runner.py`` holds a
-request while no primary is known.
+leader, and the handlers at the end supply that status. ``kvstore/execution/retrying_runner.py``
+holds a request while no primary is known.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ def to_redis_node_id(member_id: MemberId) -> str:
 
 
 def _is_up(member: MemberStatus) -> bool:
-    return member.link in ("", "up")  # "": this node itself
+    return member.link in ("", "up")  # the link is "" for this node itself
 
 
 def _data_members(status: NodeStatus) -> list[MemberStatus]:
@@ -98,7 +99,10 @@ def connected_secondaries(status: NodeStatus) -> list[MemberStatus]:
 
 
 def guaranteed_copies(members: Membership) -> int:
-    """Return how many voters besides the primary must have a committed write, excluding the witness."""
+    """Return how many other data nodes are certain to have a write when the primary commits it.
+
+    The witness may be part of the majority, but does not count here.
+    """
     witnesses = len(members.voters) - len(members.full.voters)
     return max(0, members.quorum - 1 - witnesses)
 
@@ -206,8 +210,8 @@ def check_quorum(status: NodeStatus) -> Reply:
 class SwitchMasterNotifier:
     """Publishes +switch-master to local subscribers when the master changes, as a Sentinel does.
 
-    Some clients continue only after that. As with Sentinel, each node publishes what it has seen
-    itself, and forwards nothing.
+    After a failover, some client libraries wait for this event before they reconnect. As with
+    Sentinel, each node publishes what it has seen itself, and forwards nothing.
     """
 
     def __init__(self, service: Service) -> None:
@@ -225,11 +229,13 @@ class SwitchMasterNotifier:
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
-        # Another node may have led since the last call, and clients may have been sent there. That
-        # is harmless if it still serves them.
+        # If the leader has changed more than once since the last call, the old master may be back
+        # while clients were sent to another node in between. They need an event too, unless that
+        # node still serves them as a secondary.
         is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
         new = Address(master.host, master.port)
-        # Clients that asked before any master was known wait for an event about the first one too.
+        # Also announce the very first master, because clients that asked before it was known are
+        # waiting for an event.
         old = self._address or new
         if new != self._address or is_back:
             log.info("announced to Redis clients master=%s", master.node_id)
@@ -256,7 +262,10 @@ def cluster_slots(status: NodeStatus) -> Reply:
 
 
 def _shard_members(status: NodeStatus) -> list[MemberStatus]:
-    """The master, then the other members that this node reaches. Raises NoPrimaryError."""
+    """Return the master, then the other data members that this node reaches.
+
+    Raises NoPrimaryError.
+    """
     if known_primary(status) is None:
         raise NoPrimaryError
     reached = [m for m in _data_members(status) if m.is_leader or _is_up(m)]
@@ -304,7 +313,7 @@ def _node_line(status: NodeStatus, each: MemberStatus) -> str:
             f"{Address(member.host, member.port)}@{member.peer_port}",
             flags,
             "-" if leads or primary is None else to_redis_node_id(primary.member_id),
-            "0 0",  # when it was last pinged, and when it answered
+            "0 0",  # Redis' fields ping-sent and pong-recv
             str(status.term),
             "connected" if _is_up(each) else "disconnected",
             *([f"0-{SLOTS - 1}"] if leads else []),
@@ -313,7 +322,10 @@ def _node_line(status: NodeStatus, each: MemberStatus) -> str:
 
 
 def cluster_replicas(status: NodeStatus, wanted: str) -> Reply:
-    """The lines of all members but the master, if ``wanted`` is its id. Raises BadRequestError."""
+    """Return the reply to CLUSTER REPLICAS: a line for each data member except the master.
+
+    Raises BadRequestError unless ``wanted`` is the master's node id.
+    """
     primary = known_primary(status)
     if primary is not None and wanted == to_redis_node_id(primary.member_id):
         return [
@@ -367,7 +379,7 @@ def cluster_links(status: NodeStatus) -> Reply:
 
 
 def target_store_cluster_slots(shards: Sequence[Shard]) -> Reply:
-    """Return the target store's slots, so that clients continue there."""
+    """Return CLUSTER SLOTS for the store that the keys have migrated to, so that clients go there."""
     return [
         [s.first, s.last, *([n.host.encode(), n.port, n.id.encode(), {}] for n in s.nodes)]
         for s in shards
@@ -383,7 +395,10 @@ def _slot_ranges_by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shar
 
 
 def migrated_shards(shards: Sequence[Shard]) -> Reply:
-    """Return the target store's shards. Each master appears once, with all its ranges."""
+    """Return CLUSTER SHARDS for the store that the keys have migrated to.
+
+    Each master appears once, with all its slot ranges.
+    """
     return [
         {
             b"slots": [slot for each in ranges for slot in (each.first, each.last)],
@@ -405,7 +420,10 @@ def migrated_shards(shards: Sequence[Shard]) -> Reply:
 
 
 def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
-    """Return a line per node of the target store, after ``myself`` for this node."""
+    """Return CLUSTER NODES for the store that the keys have migrated to.
+
+    The first line is ``myself``, which describes this node.
+    """
     lines = [
         myself,
         *(
@@ -418,7 +436,7 @@ def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
 
 
 def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
-    """The line of a master, and then those of its replicas."""
+    """Return the CLUSTER NODES lines of one master of the target store, and of its replicas."""
     ranges = _slot_ranges_by_master(shards)[master]
     slots = " ".join(
         f"{each.first}-{each.last}" if each.first < each.last else f"{each.first}"
@@ -433,7 +451,7 @@ def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list
 
 
 def target_store_cluster_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
-    """The lines of a master's replicas. Raises BadRequestError."""
+    """Return CLUSTER REPLICAS for a master of the target store. Raises BadRequestError."""
     for master in _slot_ranges_by_master(shards):
         if master.id == wanted:
             return [line.encode() for line in _target_store_node_lines(shards, master)[1:]]
@@ -517,7 +535,9 @@ _SENTINEL_ALTERNATIVES: Final = {b"FAILOVER": _USE_FAILOVER}
 @handles("CLUSTER NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
-    # Some clients look for themselves in the map. A master without slots gets no request about keys.
+    # Some clients need a "myself" line even if this node has no data, as a witness or after a
+    # migration. That line describes a master without slots, so that clients send it no commands on
+    # keys.
     name = to_redis_node_id(service.node.identity.member_id)
     address = Address(settings.advertise_host, settings.advertise_port)
     myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
@@ -550,7 +570,8 @@ def _get_keys_in_slot(client: Client, argv: Argv) -> Reply:
     slot, count = _parse_slot(argv[2]), parse_int(argv[3])
     if count < 0:
         raise BadRequestError("Invalid slot or number of keys")
-    # Monitoring users have +cluster, which must not list the keys of others.
+    # List only the keys that the user may read. Monitoring users often have +cluster, which must
+    # not reveal other users' keys.
     user = client.user or NO_PERMISSIONS_USER
     return [*filter(user.can_read_key, _all_keys_in_slot(client, slot))][:count]
 
@@ -602,7 +623,10 @@ _CLUSTER_ALTERNATIVES: Final = {
 
 @handles("CLUSTER")
 def _cluster(client: Client, argv: Argv) -> Reply:
-    """CLUSTER. Without a subcommand, or in the plain-text protocol, it is this store's own command."""
+    """Run a Redis CLUSTER subcommand.
+
+    Without a subcommand, or in the plain-text protocol, CLUSTER is this store's own status command.
+    """
     if len(argv) == 1 or client.wire_protocol == "lines":
         return admin_commands.cluster(client, argv)
     if client.is_proxied:

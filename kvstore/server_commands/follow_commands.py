@@ -17,12 +17,13 @@ from kvstore.state.system_keys import CHANGES_KEPT
 from kvstore.version import USERS_LEVEL
 
 _SINCE: Final = b"SINCE"
-PATTERNS_MAX: Final = 1000  # each is matched against the keys that may concern its watcher
+# The most patterns per watcher. Each changed key may have to be matched against all of them.
+PATTERNS_MAX: Final = 1000
 
 
 @handles("FOLLOW")
 def follow(client: Client, argv: Argv) -> Reply:
-    """FOLLOW. The reply is a push, like the changes."""
+    """FOLLOW. Its reply is sent as a push, like the changes, so nothing is returned."""
     if client.watcher is not None:
         raise BadRequestError("this connection follows keys already: open another, or say RESET")
     form = (
@@ -35,10 +36,10 @@ def follow(client: Client, argv: Argv) -> Reply:
 def create_watcher(
     client: Client, patterns: Sequence[bytes], since: int | None, form: MessageFormat
 ) -> tuple[Watcher, int]:
-    """Return a watcher and the revision that it starts after. 0 means: send the current keys first.
+    """Return a watcher, and the revision after which it starts.
 
-    ``since`` is the client's SINCE, if any. The client must have an output buffer. Raises KVError
-    or a RaftError.
+    ``since`` is the client's SINCE, if any. The revision 0 means that the current keys must be sent
+    first. The client must have an output buffer. Raises KVError or a RaftError.
     """
     if len(patterns) > PATTERNS_MAX:
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")
@@ -47,7 +48,7 @@ def create_watcher(
         service.proposer.update_system_key(
             CHANGES_KEPT, USERS_LEVEL, lambda text: None if text else b"yes"
         )
-    # Start after everything that any client can have seen.
+    # Catch up, so that the watcher starts after every write that any client may have seen.
     service.node.read_barrier(forward_to_leader=True)
     if migrated_error := service.store.migrated_error:
         raise migrated_error

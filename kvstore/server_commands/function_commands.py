@@ -192,7 +192,8 @@ def _running_function(client: Client, found: Sequence[Library]) -> Reply:
     """Describe the long-running function, under its registered name, or return None."""
     names = {each.name.lower(): each.name for library in found for each in library.functions}
     for answer in client.service.cluster_queries.query_all(_RUNNING_QUERY).found:
-        if answer:  # of the primary
+        # Only the primary reports a long-running function, so at most one answer is not empty.
+        if answer:
             took_ms, *args = answer
             name = names.get(args[1].lower(), args[1])
             return {b"name": name, b"command": [*args], b"duration_ms": int(took_ms)}

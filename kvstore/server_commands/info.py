@@ -1,10 +1,10 @@
 """INFO and MEMORY STATS, with Redis' field names.
 
-Rule 1: every field has Redis' meaning. A feature that does not exist here is 0 if that is true, as
-for forks, and is omitted otherwise.
-Rule 2: INFO never queries another node, and does no per-key or per-client work in Python, because
-ioredis sends it on every connect. Only the requested sections are built. It waits only for CONFIG
-SET.
+Rule 1: every field has Redis' meaning. For a feature that does not exist here, the field is 0 if 0
+is the truth, as for the number of forks. Otherwise the field is omitted.
+Rule 2: INFO must be cheap, because ioredis sends it on every connect. It never queries another node,
+and does no work per key or per client in Python, except for counting the blocked clients. Only the
+requested sections are built. The only thing that it waits for is a CONFIG SET in progress.
 
 Memory: ``used_memory`` is what ``--max-memory`` counts. Python does not expose its allocator, so
 there is no ``allocator_*``. Scripts run in a separate process, so there is no ``used_memory_lua``.
@@ -13,8 +13,9 @@ Replication: ``slave0`` and so on are the other members, and their offsets are l
 ``attached_replica0`` and so on are this node's Redis replicas. Their offsets and ``repl_backlog_*``
 count bytes.
 
-Commandstats and Latencystats: requests of the same kind are timed together, so a command reports
-the mean of its kind. Percentiles exist only for all reads and all writes.
+Commandstats and Latencystats: all reads share one timer, and so do all writes and all scripts. So
+each such command reports the mean of its group. Percentiles exist only for all reads and all
+writes.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ from raft.status import MemberStatus, NodeStatus
 from raft.util.histogram import LatencyHistogram
 from raft.util.libc import IS_LINUX
 
-# As Redis' latency-tracking-info-percentiles, in thousandths.
+# The defaults of Redis' latency-tracking-info-percentiles, in thousandths.
 _PERCENTILES: Final = {"p50": 500, "p99": 990, "p99.9": 999}
 
 
@@ -119,12 +120,17 @@ _NO_ID: Final = "0" * 40
 
 
 def replication_section(service: Service, status: NodeStatus) -> Mapping[str, object]:
-    """Return the Replication section for the advertised status: ioredis compares it with SENTINEL."""
+    """Return the Replication section.
+
+    ``status`` must name the advertised master, because ioredis compares the role here with the
+    answer of SENTINEL.
+    """
     if is_serving_primary(status):
         others = connected_secondaries(status)
         fields: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
         fields |= {f"slave{n}": _format_secondary(other, status) for n, other in enumerate(others)}
-    elif status.is_witness:  # load balancers send reads to whatever says "slave"
+    # A witness must not report the role "slave", because load balancers would send it reads.
+    elif status.is_witness:
         fields = {"role": "witness", "connected_slaves": 0}
         fields |= _master_link_fields(service, status, known_primary(status))
     else:
@@ -132,13 +138,14 @@ def replication_section(service: Service, status: NodeStatus) -> Mapping[str, ob
         fields |= {
             "slave_read_repl_offset": status.last_index,
             "slave_repl_offset": status.applied_index,
-            "slave_priority": 100 if status.is_voter else 0,  # 0: it never becomes the master
+            # in Redis, 0 means that the node never becomes the master
+            "slave_priority": 100 if status.is_voter else 0,
             "slave_read_only": int(not service.serves_as_secondary),
             "replica_announced": 1,
             "connected_slaves": 0,
         }
     return fields | {
-        # The cluster's data has one history, and so one id.
+        # The cluster's data has a single history, so the cluster id serves as the replication id.
         "master_replid": to_redis_node_id(status.identity.cluster_id),
         "master_replid2": _NO_ID,
         "master_repl_offset": status.commit_index,
@@ -163,7 +170,8 @@ def _master_link_fields(
     fields: dict[str, object] = {}
     if primary is not None:
         fields = {"master_host": primary.host, "master_port": primary.port}
-    # The advertised master may not be the leader, which is the node that this one hears from.
+    # A secondary hears only from the Raft leader, which may not be the advertised master. In that
+    # case, report the last contact with the leader.
     silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
     heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
     fields |= {
@@ -206,7 +214,8 @@ def memory_section(service: Service) -> Mapping[str, object]:
     used_bytes, data_bytes = service.memory.used_bytes, service.store.memory_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, used_bytes)
     resident = resident_bytes()
-    # The overhead that the limit counts besides the data is constant.
+    # The memory that is counted besides the data is a constant, so it serves as both the overhead
+    # and the startup figure.
     beside_bytes = used_bytes - data_bytes
     stream = service.redis_replicas.stream
     backlog_bytes = 0 if stream is None else stream.backlog_bytes
@@ -285,7 +294,7 @@ def memory_stats(service: Service) -> dict[bytes, Reply]:
 
 Section = Mapping[str, object]
 
-_RUN_ID: Final = secrets.token_hex(20)  # of this process
+_RUN_ID: Final = secrets.token_hex(20)  # identifies this process
 _SYSTEM: Final = f"{platform.system()} {platform.release()} {platform.machine()}"
 _PROGRAM_PATH: Final = os.path.abspath(sys.argv[0])
 _CRON_HZ: Final = 10  # see ``kvstore/connections/cron.py``
@@ -293,7 +302,10 @@ _CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
 class _Node:
-    """The node as one INFO sees it. Its status takes as long as several sections, so they share it."""
+    """Caches the node's status for one INFO command.
+
+    Getting the status costs as much as building several sections, so the sections share it.
+    """
 
     def __init__(self, service: Service, *, is_proxied: bool) -> None:
         self.service = service
@@ -314,7 +326,9 @@ class _Node:
 @handles("INFO")
 def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
-    if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
+    # As in Redis, answer after any CONFIG SET that is in progress. Without a leader that would take
+    # too long, so don't wait then.
+    if client.service.node.has_leader:
         client.service.runtime_config.wait_for_config_sets()
     return info_text(client.service, argv, is_proxied=client.is_proxied)
 
@@ -371,12 +385,15 @@ def _clients_section(service: Service) -> Section:
 
 
 def _is_loading(service: Service, status: NodeStatus) -> bool:
-    """Whether reads get LOADING here. Some clients send nothing until that is over."""
+    """Whether reads get a LOADING error at this node.
+
+    Some clients send no commands as long as INFO reports ``loading:1``.
+    """
     settings, node = service.settings, service.node
     if service.machine.is_loading:
         return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
-        return False  # its clients have nothing to wait for
+        return False  # a witness has no data, and stale reads work at once
     return not (status.is_serving and service.has_caught_up)
 
 
@@ -460,7 +477,8 @@ def _stats_section(service: Service) -> Section:
     }
 
 
-# This server does not fork to save, count what it defragments, use I/O threads, and so on.
+# Counters that are always 0, because this server has no forks, no I/O threads, no statistics of
+# defragmentation, and so on.
 _ALWAYS_ZERO: Final = (
     *("latest_fork_usec", "total_forks", "migrate_cached_sockets", "slave_expires_tracked_keys"),
     *("active_defrag_hits", "active_defrag_misses"),

@@ -1,7 +1,7 @@
 """The MEMORY subcommands that take no key. They answer from this node's copy of the data.
 
-OVERVIEW and SCAN reply with a JSON object: ``kvstore/commands/memory_report.py`` makes a report of
-them. The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``.
+OVERVIEW and SCAN reply with JSON objects, from which ``kvstore/commands/memory_report.py`` builds a
+report. The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ _COUNTERS_QUERY: Final = ClusterQuery("CACHE COUNTERS", _local_counters, reads=T
 
 
 def overview(service: Service) -> Document:
-    """This node's memory beside its limit, and the cluster's hits and evictions. Queries all nodes."""
+    """Return this node's memory use and limit, and the whole cluster's hits and evictions.
+
+    This queries all nodes.
+    """
     answers = service.cluster_queries.query_all(_COUNTERS_QUERY)
     hits, misses, evicted = zip(*(map(int, found) for found in answers.found), strict=True)
     lookups_count = sum(hits) + sum(misses)
@@ -56,7 +59,8 @@ def overview(service: Service) -> Document:
         "resident_bytes": resident_bytes(),
         "machine_bytes": process_memory_limit_bytes(),
         "policy": service.settings.memory_policy,
-        # Every node applies each eviction, but counts only since its own start.
+        # Take the maximum, not the sum. Every node applies each eviction, but counts only those
+        # since its own start.
         "evicted_keys": max(evicted),
         "hits": sum(hits),
         "misses": sum(misses),
@@ -102,7 +106,10 @@ def _parse_stratum(options: Argv) -> tuple[bytes, int]:
 
 
 def _read_permission(client: Client, database: int) -> Callable[[bytes], bool] | None:
-    """Which keys of a database the client may read; None: all. Nothing goes into ACL LOG."""
+    """Return a predicate for the keys that the client may read, or None if it may read all.
+
+    A key that the predicate rejects is not recorded in ACL LOG.
+    """
     user = client.user or NO_PERMISSIONS_USER
     if user.is_unrestricted:
         return None

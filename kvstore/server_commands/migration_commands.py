@@ -29,7 +29,8 @@ from kvstore.version import MIGRATION_LEVEL
 SCANNED_KEYS: Final = 1000
 READ_BYTES_MAX: Final = 1 << 20
 STOP_MS_MAX: Final = 10_000
-# How long to wait for unacknowledged pops, which may still be requeued. Most settle immediately.
+# How long HANDOVER STOP waits for unacknowledged pops, whose elements may still be requeued. Most
+# are acknowledged immediately.
 POP_ACK_WAIT_S: Final = 0.5
 
 
@@ -39,7 +40,8 @@ def _handover_status(client: Client, argv: Argv) -> Reply:
     service.proposer.catch_up()
     with service.machine.lock:
         store = service.store
-        if store.cluster_level.level < MIGRATION_LEVEL:  # fail now, not after hours of copying
+        # Fail now if a member is too old to finish a migration, rather than after hours of copying.
+        if store.cluster_level.level < MIGRATION_LEVEL:
             raise NotYetKnownError.at(store.cluster_level.level, MIGRATION_LEVEL)
         fields = {
             "keys": len(store.databases[0]),
@@ -64,17 +66,18 @@ def _changed_keys(client: Client, argv: Argv) -> Reply:
 class _KeySnapshot(NamedTuple):
     """The values of some keys at one instant."""
 
-    strings: dict[bytes, bytes]  # strings without expiry, as most keys are
-    others: dict[bytes, int]  # with the reply to PEXPIRETIME
+    strings: dict[bytes, bytes]  # the string keys without an expiry, which is most keys
+    others: dict[bytes, int]  # the other keys, each with its PEXPIRETIME
     frozen: Keyspace  # holds the values of ``others``
-    remaining: list[bytes]  # names beyond the size limit, to request again
+    remaining: list[bytes]  # keys that exceeded the size limit, and must be requested again
 
     def encode(self) -> list[Reply]:
-        """Encode the reply. Call it without the store lock.
+        """Encode the reply to HANDOVER READ. Call this without the store lock.
 
-        The strings are two blobs, which are fast to parse: the lengths of all names and then all
-        values, followed by the data. Each other key has a row with its name, value and expiry in
-        Unix time. There, a string is inline, and any other type is a DUMP payload in a list.
+        The string keys are packed into two bulk strings, which are fast to parse. The first has the
+        lengths of all names and then of all values. The second has their bytes in the same order.
+        Each other key is a list of its name, its value and its expiry in Unix time. That value is a
+        bulk string for a string, and a list with one DUMP payload for any other type.
         """
         args = [*self.strings, *self.strings.values()]
         lengths = struct.pack(f">{len(args)}I", *map(len, args))
@@ -112,7 +115,10 @@ def _read(client: Client, argv: Argv) -> Reply:
 
 @handles("HANDOVER SCAN")
 def _scan(client: Client, argv: Argv) -> Reply:
-    """Return the next cursor, and the next keys as in READ. Works after the migration too."""
+    """Return the next cursor, and the next keys in the format of HANDOVER READ.
+
+    This also works after the migration, when normal reads are redirected.
+    """
     service = client.service
     service.proposer.catch_up()
     with service.machine.lock, service.store.viewed_at(service.node.cluster_clock.now_ms()):
@@ -142,7 +148,9 @@ def _read_value(keys: Keyspace, name: bytes) -> Reply:
 
 @handles("HANDOVER STOP")
 def _stop_writes(client: Client, argv: Argv) -> Reply:
-    """Stop all writes for the given time. The reply identifies this stop for FINISH."""
+    """Stop all writes for the given time. Return a token for this stop, which HANDOVER FINISH
+    needs.
+    """
     service, duration_ms = client.service, parse_int(argv[2])
     if not 0 < duration_ms <= STOP_MS_MAX:
         raise BadRequestError(f"writes can stop for 1 to {STOP_MS_MAX} ms")
@@ -165,7 +173,10 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
 
 
 def _await_pop_acks(service: Service) -> None:
-    """Wait until no element can be requeued. Raises BusyError on timeout."""
+    """Wait until all popped elements are acknowledged, so that none can be requeued later.
+
+    On timeout, allow writes again and raise BusyError.
+    """
     until_s = service.clock.now_s() + POP_ACK_WAIT_S
     while service.store.deliveries:
         if service.clock.now_s() > until_s:
@@ -176,7 +187,10 @@ def _await_pop_acks(service: Service) -> None:
 
 @handles("HANDOVER FINISH")
 def _finish(client: Client, argv: Argv) -> Reply:
-    """Redirect all keys to the given shards, unless writes have resumed since the named stop."""
+    """Complete the migration: redirect all keys to the given shards.
+
+    This fails if writes have resumed since the HANDOVER STOP whose token is ``argv[2]``.
+    """
     try:
         done = MigrationState(shards=parse_shards(argv[3])).encode()
     except ValueError as error:
@@ -185,7 +199,9 @@ def _finish(client: Client, argv: Argv) -> Reply:
     def finish(old: bytes) -> bytes | None:
         if old == done:
             return None  # an earlier attempt has done it
-        if old != argv[2]:  # a different stop says nothing about what this caller has copied
+        # The caller's stop has ended, so there may be writes that it has not copied. That is so
+        # even if another stop is active now.
+        if old != argv[2]:
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done
 

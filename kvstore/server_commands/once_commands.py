@@ -1,39 +1,49 @@
-"""ONCE: the subcommands that concern the connection. See ``kvstore/client_state/batch_session.py``.
+"""The ONCE subcommands that concern the connection, for this project's clients and kv-proxy.
 
-    ONCE ID                          a token for this connection
-    ONCE PROBE READ|LOCAL token...   whether this node works, and what those connections are doing
-    ONCE PROBE STATE [token...]      the same without waiting: one more item says how the node is
-    ONCE NODES                       the cluster's id, and the addresses of the members with data
-    ONCE FROM token                  WAIT is to cover the batches of that connection too
+ONCE makes requests safe to retry. ``kvstore/client_state/batch_session.py`` explains its sessions
+and batches.
+
+    ONCE ID                          return a token that identifies this connection
+    ONCE PROBE READ|LOCAL token...   check this node, and describe the connections with these tokens
+    ONCE PROBE STATE [token...]      describe the connections and the node's state, without waiting
+    ONCE NODES                       return the cluster's id, and the addresses of the data nodes
+    ONCE FROM token                  make WAIT cover the batches of that earlier connection too
     ONCE FROM ticket                 continue a stopping node's subscriber: see ``pubsub_commands.py``
-    ONCE PROXY [host:port]           the connection is a proxy's, for a remote client at that address
+    ONCE PROXY [host:port]           declare that a proxy opened this connection, for that client
     ONCE FENCE session batch...      end all attempts at these batches, whose clients have left
-    ONCE SCRIPTS sha...              1 for each script that this node has, else 0
+    ONCE SCRIPTS sha...              return 1 for each script that this node has, else 0
     ONCE SCRIPT text                 cache a script as EVAL does, without running it
 
-PROBE returns for each of up to 10,000 tokens ``[is_executing, bytes_received, bytes_sent, ms since
-the last push or -1]``; ``[]`` if the connection has ended; nil if it is another node's.
-``is_executing`` is 1 while the node owes a reply that it has not produced yet. With READ, it first
-waits or fails like a read. NODES has each ``host:port``, this node's first. After a restore, the
-batches of FROM count as lost. A token begins with the cluster's id and a colon.
+A token begins with the cluster's id and a colon. If the token of FROM has another cluster's id, as
+after a restore, that connection's batches count as lost. NODES returns each address as
+``host:port``, this node's first.
 
-STATE is for failure detectors. Its last item is SERVING, however busy the node is; ELECTING if it
-has no primary just now, but no other node does better; UNAVAILABLE if it is cut off or refuses
-requests; or STOPPING. A client stays in the first two cases, and moves in the others.
-Nodes before version 0.10.0 answer it with a syntax error.
+PROBE takes up to 10,000 tokens. For each, it returns ``[is_executing, bytes_received, bytes_sent,
+ms since the last push or -1]``. It returns ``[]`` if the connection has ended, and nil if it
+belongs to another node. ``is_executing`` is 1 while the node owes a reply that it has not produced
+yet. With READ, PROBE first waits or fails like a read.
 
-PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong ones
-makes a node look failed. Nobody can guess a token.
+PROBE STATE is for failure detectors. Its last item is one of the following. A client stays at the
+node in the first two cases, and moves in the others. Nodes before version 0.10.0 answer with a
+syntax error.
 
-PROXY returns ``[token, --max-request-bytes, is logged in, is serving, seconds until a silent client is
-gone, a new connection would have this user without a login]``. Nodes before version 0.13.0 leave out
-the last two. From then on the node looks like a standalone
-master, and PROBE says CLOSED once the node has closed the connection on purpose.
-An address takes away the trust that the proxy's own host or certificate gave. It is shown in place
-of the proxy's, but nothing is decided by it: anybody can claim one.
+    SERVING       the node serves, however busy it is
+    ELECTING      it has no primary just now, but no other node would be better
+    UNAVAILABLE   it is cut off, or refuses requests
+    STOPPING      it is shutting down
 
-They run on the event loop unless they have to wait, and never take the store lock: a busy node must
-answer too.
+PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong
+passwords makes a node look failed. That is safe because a token can't be guessed.
+
+PROXY returns ``[token, --max-request-bytes, is logged in, is serving, seconds until a silent client
+counts as gone, whether a new connection would have this user without a login]``. Nodes before
+version 0.13.0 leave out the last two. From then on the node looks like a standalone master on this
+connection, and PROBE returns CLOSED for it once the node has closed it on purpose. With an address,
+the connection loses any trust that came from the proxy's host or certificate. The address is shown
+in place of the proxy's, but it grants nothing, because anybody can claim one.
+
+These subcommands run on the event loop unless they have to wait. They never take the store lock,
+because a busy node must answer them too.
 """
 
 from __future__ import annotations
@@ -59,19 +69,20 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
-FENCES_MAX: Final = 50_000  # more than a proxy has connections
+FENCES_MAX: Final = 50_000  # more than the number of connections that a proxy can have
 _CLOSED: Final = SimpleString("CLOSED")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
 _IP_AND_PORT: Final = re.compile(rb"([\d.]{7,15}|\[[\da-f:.]{2,45}\]):\d{1,5}")
 
 
 class _Token(NamedTuple):
-    """The name of a connection in all clusters and for all time."""
+    """Identifies a connection, uniquely across all clusters and restarts."""
 
     cluster_id: str
     member_id: str
     client_id: int
-    nonce: str  # so that no other client can guess it, and no later process repeats it
+    # A random part, so that no other client can guess the token, and no later process repeats it.
+    nonce: str
 
     def encode(self) -> bytes:
         return ":".join(map(str, self)).encode()
@@ -87,7 +98,10 @@ class _Token(NamedTuple):
 
 @handles("ONCE")
 def once(client: Client, argv: Argv) -> Reply:
-    """Run a subcommand. A valid BATCH or RESUME does not get here, nor does one that is a write."""
+    """Dispatch a ONCE subcommand.
+
+    A valid BATCH or RESUME is handled before it gets here, and so are the writes ACK and NACK.
+    """
     subcommand = argv[1].upper()
     if client.parser is None or client.wire_protocol != "resp":
         raise BadRequestError("ONCE needs a connection in Redis' protocol")
@@ -138,7 +152,9 @@ def _id(client: Client, argv: Argv) -> bytes:
 def _from(client: Client, argv: Argv) -> Reply:
     if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
         client.writes.has_inherited = True
-    else:  # a restore may have lost them: like an entry of term 0, which is never committed
+    # The token is from another cluster, so a restore may have lost that connection's writes. Record
+    # a write of term 0. No such entry is ever committed, so WAIT treats it as lost.
+    else:
         client.writes.uncommitted[0] = 1
     return OK
 
@@ -154,7 +170,8 @@ def _fence(client: Client, argv: Argv) -> Reply:
         raise BadRequestError("a session or a batch is out of range")
     fences = [(NO_ENVELOPE, [b"FENCE", *pair, _AFTER_ALL_ATTEMPTS]) for pair in pairs]
     for reply, _ in write_results(client.service.proposer.propose(fences), len(fences)):
-        # A batch that refuses its fence refuses its commands too.
+        # Ignore EXPIRED and RESUME. If a session refuses the fence for these reasons, it refuses
+        # the batch's commands too.
         if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
             raise reply
     return OK
@@ -208,7 +225,7 @@ def _availability(service: Service) -> Availability:
 
 
 def _describe_connection(service: Service, text: bytes) -> Reply:
-    """One connection's item in the reply to PROBE."""
+    """Return the item for one connection's token in the reply to ONCE PROBE."""
     token = _Token.parse(text)
     if token.member_id != service.node.identity.member_id:
         return None
@@ -220,7 +237,8 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
     activity = found.activity
     pushed_s = activity.pushed_s
     push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
-    # In this order, a reply that is produced meanwhile shows in one of the two.
+    # Read ``is_executing`` before ``sent_bytes``. A reply that is produced in between then shows in
+    # at least one of the two.
     return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
 
 
@@ -247,7 +265,7 @@ def _proxy(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
-    """The cluster's id, then the client addresses of this node, the other voters and the learners."""
+    """Return the cluster's id, then the addresses of this node, the other voters and the learners."""
     node = client.service.node
     own_id = node.identity.member_id
     members = sorted(node.membership.members, key=lambda m: (m.member_id != own_id, not m.voter))

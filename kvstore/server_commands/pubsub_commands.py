@@ -35,7 +35,7 @@ _SUBSCRIPTION_KINDS: Final = {
 
 
 class Caller(Protocol):
-    """A client or a script: PUBSUB needs only the node."""
+    """The caller of PUBSUB, a client or a script. The handlers need only its ``service``."""
 
     @property
     def service(self) -> Service: ...
@@ -63,12 +63,15 @@ def _unsubscribe(client: Client, argv: Argv) -> Reply:
 
 
 def has_ticket(argv: Argv) -> bool:
-    """Whether a valid ONCE is ``ONCE FROM ticket``, which subscribes."""
+    """Whether a valid ONCE command is ``ONCE FROM ticket``, which resumes subscriptions."""
     return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
 
 
 def redeem_ticket(client: Client, argv: Argv) -> Reply:
-    """Continue the subscriptions that a stopping node has ended. OK is pushed, before the messages."""
+    """Resume the subscriptions in a ticket that a stopping node has given to this client.
+
+    The OK is sent as a push, ahead of the missed messages, so nothing is returned.
+    """
     service, ticket = client.service, Ticket.parse(argv[2])
     if client.session_mode is None or client.is_subscribed:
         raise BadRequestError("send a ticket after ONCE HELLO, and before any subscription")
@@ -153,16 +156,17 @@ def pubsub(caller: Caller, argv: Argv) -> Reply:
 
 
 def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
-    """Return the error for a command that a subscribed or monitoring client may not send.
+    """Return the error for a command that a subscribed or monitoring client may not send, or None.
 
-    In RESP2, its reply could be mistaken for a message.
+    In RESP2, a subscriber could mistake the command's reply for a message.
     """
     is_monitor = client in client.service.feeds.monitors
     if is_monitor and spec.flags & {"read", "write", "script", "primary"}:
         return BadRequestError("Replica can't interact with the keyspace")
     if client.protocol == 3 or not client.is_subscribed:
         return None
-    # A fence precedes the write that is to get this error.
+    # Allow ONCE FENCE. It is sent ahead of a client's write, and that write should get this error,
+    # not the fence.
     if spec.name in _ALLOWED_WHILE_SUBSCRIBED or [*argv[:2]] == [b"ONCE", b"FENCE"]:
         return None
     name = spec.name.lower()
@@ -175,5 +179,5 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
 
 
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *_SUBSCRIPTION_KINDS))
-# The commands whose subcommands Redis counts as commands.
+# For these commands, Redis' error message includes the subcommand, as in 'client|list'.
 _CONTAINERS: Final = frozenset(("CLIENT", "CLUSTER", "COMMAND", "CONFIG", "PUBSUB"))

@@ -2,8 +2,9 @@
 
 Rule 1: a cluster-wide value overrides the node's startup value, until ``CONFIG SET NAME default``
 removes it.
-Rule 2: a value is validated on the node that receives it. Another node may run another version or
-have less memory. If it can't use the value, it logs that and keeps its own.
+Rule 2: a value is validated on the node that receives the command. Another node may run another
+version or have less memory. If that node can't use the value, it logs a warning and uses its startup
+value.
 
 ``apply_changes`` runs on the apply thread, the rest on client threads.
 """
@@ -45,7 +46,7 @@ def start(service: Service) -> None:
     service.runtime_config.startup_values = {name: current_value(service, name) for name in SCOPES}
     service.machine.local.system_key_hooks.add(partial(apply_changes, service), SETTINGS)
     apply_changes(service)
-    # The values include those of a restored backup.
+    # Log the values, since they may be unexpected: a restored backup brings its own.
     if cluster_values := service.runtime_config.cluster_values:
         values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
@@ -75,9 +76,12 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     except ValueError as error:
         log.warning("CONFIG SET %s is invalid at this node: %s", name, error)
         prepare_change(service, name, own)()
-    except Exception:  # a bug, which would otherwise crash all nodes after every restart
+    # Catch bugs too. The value is replicated, so an exception would crash all nodes after every
+    # restart.
+    except Exception:
         log.exception("CONFIG SET %s has failed at this node", name)
-    # Warn once, without the value: a starting node may replay every earlier value.
+    # Warn if the value now overrides one from this node's flags or configuration file. Warn only
+    # once, and without the value, because a starting node may replay every earlier CONFIG SET.
     origin = name in BY_REDIS_NAME and service.settings.origins.get(BY_REDIS_NAME[name].name)
     if origin and had_effect and current_value(service, name) != own:
         log.warning(
@@ -87,16 +91,16 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
             name,
         )
     elif origin and not had_effect and value is None:
-        # A starting node may warn about a value that was later undone, so the last line must be
-        # true.
+        # A starting node may have replayed the warning above for a value that was later undone. Log
+        # the undo too, so that the last line about this setting is true.
         log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
 
 
 def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
-    """Set validated values on all nodes; None restores each node's own. Returns False if unchanged.
+    """Set validated values on all nodes, and return whether any has changed.
 
-    Returns once they apply on this node. Raises NotYetKnownError while a member runs an older
-    version, or a RaftError.
+    A value of None restores each node's startup value. The call returns once the values apply on
+    this node. Raises NotYetKnownError while a member runs an older version, or a RaftError.
     """
 
     def changed(text: bytes) -> bytes | None:
@@ -115,7 +119,9 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
-    if not is_new:  # this node may still have a local value from when a member ran an older version
+    # Apply the values even if the cluster has them already. This node may still have a local value,
+    # set while a member ran an older version.
+    if not is_new:
         apply_changes(service, new)
     return is_new
 

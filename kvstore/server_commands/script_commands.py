@@ -38,7 +38,8 @@ def run_in_worker(
 ) -> Sequence[Reply]:
     """Run commands as one script request, and wait for their replies.
 
-    ``submit`` replaces ``Service.run_scripts``. Raises KVError or RaftError.
+    The request is passed to ``submit``, which defaults to ``Service.run_scripts``. Raises KVError
+    or RaftError.
     """
     if client.wire_protocol == "lines":
         raise BadRequestError(SCRIPTS_NEED_RESP)
@@ -59,7 +60,7 @@ def run_in_worker(
     client.record_write(last_index)
     if isinstance(outcome, Exception):
         raise outcome
-    assert outcome is not None  # no key is watched, so none has changed
+    assert outcome is not None  # None would mean that a watched key changed, and none is watched
     return outcome
 
 
@@ -120,7 +121,11 @@ def _evict_oldest_scripts(store: KeyValueStore, size_bytes: int) -> Iterator[tup
 def _update_loaded_scripts(
     service: Service, texts: Callable[[KeyValueStore], Iterable[tuple[bytes, bytes]]]
 ) -> None:
-    """Set these system keys, each unless another client changed it first."""
+    """Set the system keys that ``texts`` yields as (name, value) pairs.
+
+    Each write is a compare-and-swap, which does nothing if another client has changed the key
+    first.
+    """
     with service.machine.lock:
         store = service.store
         changes = [
@@ -133,7 +138,11 @@ def _update_loaded_scripts(
 
 
 def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
-    """Report which scripts came with EVAL. Only the primary answers, as it has seen them all."""
+    """Return 1 or 0 for each SHA-1: whether this node has cached that script from an EVAL.
+
+    A secondary answers 0 for all. Only the primary's cache counts, because it has seen every EVAL
+    script.
+    """
     cache = service.scripts.cache
     return [b"%d" % (service.node.is_leader and cache.get_local(sha) is not None) for sha in args]
 
@@ -171,7 +180,10 @@ def _flush(client: Client, argv: Argv) -> Reply:
 
 
 def check_flush_args(text: str, argv: Argv) -> None:
-    """Raise the error that begins with ``text`` unless only SYNC or ASYNC follows."""
+    """Raise BadRequestError unless the subcommand has no argument, or just SYNC or ASYNC.
+
+    ``text`` is the beginning of the error message.
+    """
     if len(argv) > 3 or (len(argv) == 3 and argv[2].upper() not in {b"SYNC", b"ASYNC"}):
         raise BadRequestError(f"{text} SYNC|ASYNC option")
 

@@ -57,7 +57,8 @@ def _visible_commands(client: Client) -> list[CommandSpec]:
 def _requested_names(client: Client, argv: Argv) -> list[str]:
     """Return the command names given to COMMAND INFO or DOCS. Raises TooLargeError."""
     names_max = len(_visible_commands(client))
-    if len(argv) - 2 > names_max:  # each name can produce a hundred bytes of reply
+    # Limit the names, because each can produce a hundred bytes of reply.
+    if len(argv) - 2 > names_max:
         raise TooLargeError(f"COMMAND INFO and DOCS may name {names_max} commands at most")
     return [arg.upper().decode(errors="replace") for arg in argv[2:]]
 
@@ -122,7 +123,7 @@ def _command_docs(client: Client, argv: Argv) -> Reply:
 
 
 def _docs_entry(spec: CommandSpec) -> Reply:
-    # All arguments as one, which redis-cli prints verbatim in its help.
+    # Report the whole usage text as a single argument. redis-cli prints that verbatim in its help.
     _, _, text = spec.usage.partition(" ")
     return {
         b"summary": spec.summary.encode(),
@@ -158,7 +159,7 @@ def _parse_list_filter(args: Argv) -> Callable[[CommandSpec, str], bool]:
                 wanted in map(str.encode, categories_of(spec, subcommand))
             )
         case b"MODULE":
-            return lambda spec, subcommand: False  # there are none
+            return lambda spec, subcommand: False  # this server has no modules
     raise syntax_error()
 
 
@@ -231,7 +232,7 @@ def bgsave(client: Client, argv: Argv) -> Reply:
 
 @handles("BGREWRITEAOF")
 def bgrewriteaof(client: Client, argv: Argv) -> Reply:
-    """BGREWRITEAOF: nothing to rewrite, as the log is complete and compacts itself."""
+    """BGREWRITEAOF: rewrite nothing, because the Raft log is complete and compacts itself."""
     _sync_to_disk(client)
     return SimpleString("Background append only file rewriting started")
 
@@ -247,8 +248,10 @@ def _catch_up(client: Client) -> None:
     _sync_to_disk(client)
     try:
         client.service.node.read_barrier(forward_to_leader=True)
-    except RaftError as error:  # the handler may be retried: see the module docstring
-        client.service.rdb_saver.last_error = str(error)  # backup scripts may check only INFO
+    # After NoLeaderError, the handler may be called again once there is a primary.
+    except RaftError as error:
+        # Record the error for INFO too, because backup scripts may check only that.
+        client.service.rdb_saver.last_error = str(error)
         if isinstance(error, AskAgainError) or not isinstance(error, NoLeaderError):
             raise
         name = client.service.settings.redis_files.dbfilename
@@ -304,7 +307,8 @@ def replconf(client: Client, argv: Argv) -> Reply:
             client.replication.rdb_only = parse_int(value) != 0
         elif option.lower() == b"rdb-filter-only":  # from redis-cli --functions-rdb
             client.replication.rdb_filter = _parse_rdb_filter(value)
-        elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):  # from Redis 8 on
+        # sent by Redis 8 and later
+        elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):
             client.replication.dialect = Dialect.REDIS_7_4
         elif (
             option.lower() == b"version"

@@ -13,7 +13,11 @@ from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS
 
 
 def check_max_args(argv: Argv, args_max: int) -> None:
-    """Raise Redis' error for too many arguments. A negative arity gives only the minimum."""
+    """Raise Redis' error if there are more than ``args_max`` arguments.
+
+    A negative arity in the command table sets only a minimum, so handlers check the maximum with
+    this.
+    """
     if len(argv) > args_max:
         raise wrong_subcommand(argv)
 

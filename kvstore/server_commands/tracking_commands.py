@@ -72,7 +72,10 @@ def _parse_mode(argv: Argv) -> TrackingMode:
 
 
 def _check_session_can_stay(client: Client) -> None:
-    """Send a batch session to the primary now if its first read would: a move ends its cache."""
+    """Redirect a client with a batch session to the primary now, if its first read would be.
+
+    A later redirect would move it to a new connection, and it would lose its cache.
+    """
     service = client.service
     is_served = client.is_readonly or client.is_served_by_any_node or service.is_starting
     if client.session_mode is None or is_served or service.node.is_leader:

@@ -4,11 +4,13 @@ Rule 1: only connected voters with data count. A witness, a learner and a dead n
 Rule 2: the node that the client is connected to is "local". All others are replicas, even the
 primary.
 Rule 3: WAITAOF counts a node only if its running process has reported that it syncs its log.
-Rule 4: if a failover has lost one of the writes, no node counts, even if later ones have succeeded.
-That holds until the client, which has then been told, writes again.
-Rule 5: a secondary asks the primary only if the client wants more copies than a commit proves.
+Rule 4: if a failover has lost one of the writes, no node counts, even if later writes have
+succeeded. Once WAIT has reported the loss, the client's next write clears it.
+Rule 5: a commit proves that a majority has the write. A secondary asks the primary only if the
+client wants more copies than that.
 
-The handlers run on the client's thread, like those of ``kvstore/server_commands/server_commands.py``.
+The handlers run on the client's thread, like those of
+``kvstore/server_commands/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ WAIT_S_MAX: Final = 3600.0
 
 @handles("WAIT")
 def wait(client: Client, argv: Argv) -> Reply:
-    """How many other voters have this connection's last write; waits for ``numreplicas``."""
+    """Wait until ``numreplicas`` other voters have this connection's writes. Return how many do."""
     wanted = parse_int(argv[1])
     [count] = _wait_for_counts(
         client, [wanted], parse_timeout_ms(argv[2]), lambda: [_count_replicas(client, wanted)]
@@ -49,7 +51,10 @@ def wait(client: Client, argv: Argv) -> Reply:
 
 @handles("WAITAOF")
 def waitaof(client: Client, argv: Argv) -> Reply:
-    """Whether this node has synced the connection's last write to disk, and how many other voters have."""
+    """Wait until the connection's writes are synced to disk on the requested number of nodes.
+
+    Return 1 or 0 for this node, and the number of other voters that have synced them.
+    """
     local, replicas, timeout_ms = parse_waitaof(argv)
     if local and client.service.settings.in_memory:
         raise BadRequestError(
@@ -92,11 +97,15 @@ def _wait_for_counts(
 
 
 def _count_replicas(client: Client, wanted: int) -> int:
-    """How many other voters have the last write. The count may stop at ``wanted``."""
+    """Return how many other voters have the client's last write.
+
+    Once ``wanted`` is reached, the result may be lower than the true number.
+    """
     status = _status_or_require_primary(client)
     replicas, sure = _connected_replicas(status), 0
     if _is_committed_on_secondary(client, status):
-        # A majority has the write. Only the primary knows about the rest.
+        # The commit proves that a majority has the write. Only the primary knows about the other
+        # nodes.
         membership = client.service.node.membership
         sure = max(guaranteed_copies(membership), membership.witness_id is not None)
         sure = min(sure, len(replicas))
@@ -106,7 +115,10 @@ def _count_replicas(client: Client, wanted: int) -> int:
 
 
 def _count_synced(client: Client, wanted: int) -> Sequence[int]:
-    """Return WAITAOF's local and replica counts. The latter may stop at ``wanted``."""
+    """Return WAITAOF's local count and replica count.
+
+    Once ``wanted`` is reached, the replica count may be lower than the true number.
+    """
     status, service = _status_or_require_primary(client), client.service
     replicas, is_local, sure = _connected_replicas(status), False, 0
     if _is_committed_on_secondary(client, status):
@@ -126,20 +138,30 @@ def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
 
 
 def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
-    """Whether this node has written a committed entry, and how many ``replicas`` must have synced it."""
+    """Return what a secondary can conclude about the copies of a committed entry.
+
+    That is whether this node has written the entry, and how many of ``replicas`` must have synced
+    it.
+    """
     is_local = service.node.internal.is_stable(index)
     membership = service.node.internal.membership_if_settled()
-    if membership is None:  # a majority of the former voters may have committed it
+    # During a membership change, the entry may have been committed by a majority of the former
+    # voters, so nothing is certain.
+    if membership is None:
         return is_local, 0
-    # A majority has it. Assume that this includes every voter that does not count.
-    # The primary may have removed a voter since, and committed it with a majority of the others.
+    # A majority has the entry. Assume the worst case, in which that majority includes every voter
+    # that does not count here. Also allow for one voter fewer, because the primary may have removed
+    # one and committed the entry with a majority of the rest.
     quorum = (len(membership.voters) + 1) // 2
     uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
     return is_local, max(0, quorum - len(uncounted))
 
 
 def _status_or_require_primary(client: Client) -> NodeStatus:
-    """Return the node's status. Raises a RaftError if the client needs the primary and this is not it."""
+    """Return the node's status.
+
+    Raises a RaftError if this is a secondary, and only the primary may serve this client.
+    """
     status = client.service.node.status()
     if status.role is not Role.LEADER and not client.is_served_by_any_node:
         client.service.node.read_barrier()
@@ -156,7 +178,10 @@ def _connected_replicas(status: NodeStatus) -> set[MemberId]:
 
 
 def _may_be_lost(client: Client) -> bool:
-    """Whether a new primary may have replaced any write that was answered before its commit."""
+    """Whether a new primary may have overwritten any of the client's writes.
+
+    That can happen only to writes that were acknowledged before their commit.
+    """
     is_in_doubt = False
     for term, index in [*client.writes.uncommitted.items()]:
         outcome = client.service.committed_terms.outcome(term, index)
@@ -168,9 +193,10 @@ def _may_be_lost(client: Client) -> bool:
 
 
 def _cover_inherited_writes(client: Client) -> None:
-    """Raise the last write's index above those of earlier connections. Raises a RaftError.
+    """Make WAIT cover the writes of the client's earlier connections too (see ONCE FROM).
 
-    These were in batches, so they were committed before their replies.
+    Those writes were in a batch session, so they were committed before their replies. Their indexes
+    are unknown, so this catches up and uses the applied index. Raises a RaftError.
     """
     if client.writes.has_inherited:
         service = client.service
@@ -183,16 +209,17 @@ def _cover_inherited_writes(client: Client) -> None:
 
 
 def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
-    """The members that have written the last write to their logs, as far as the primary knows."""
+    """Return the members whose logs have the client's last write, as far as the primary knows."""
     is_primary = status.role is Role.LEADER
     progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
-    if _may_be_lost(client):  # checked last: the primary may have changed meanwhile
+    # Check this after getting the match indexes, because the primary may have changed meanwhile.
+    if _may_be_lost(client):
         return set()
     return {member for member, match in progress.items() if match >= client.writes.last_index}
 
 
 def _match_indexes(status: NodeStatus) -> dict[MemberId, int]:
-    """On the primary, its own match index and those of the connected members; elsewhere none."""
+    """Return the match indexes of this primary and its connected members. Empty on a secondary."""
     return {
         each.member.member_id: each.match_index
         for each in status.members
@@ -245,7 +272,11 @@ _FSYNC_QUERY: Final = ClusterQuery("SYNCS", _report_fsync_policy, reads=True)
 
 
 def _fsyncing_nodes(service: Service, members: Set[MemberId]) -> set[MemberId]:
-    """Those of these other nodes that sync their logs. Each process is asked once."""
+    """Return the nodes among ``members`` that sync their logs to disk before they acknowledge.
+
+    The answers are cached, so the nodes are queried again only if one has no answer from its
+    current process.
+    """
     known = service.syncing_processes
 
     def syncs(member: MemberId) -> bool | None:

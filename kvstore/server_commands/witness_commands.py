@@ -32,8 +32,8 @@ _WITNESS_PERMISSIONS: Final = with_rules(
     &[-+]*
     """.split(),
 )
-# Some Sentinel clients subscribe to "*". Other channels are refused, as no message would arrive
-# here.
+# Some Sentinel clients subscribe to the pattern "*", so it is allowed. Channels other than
+# Sentinel's are refused, because no message for them would reach a witness.
 _MATCH_ALL: Final = [b"*"]
 
 
@@ -48,7 +48,7 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
         return None
     service = client.service
     follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
-    # Plain-text clients need the real primary.
+    # A plain-text client must be sent to the Raft leader, not to the advertised master.
     status = (
         service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
     )

@@ -1,1 +1,4 @@
-"""TOP: why the cluster is slow. ``kvstore/health/top_report.py`` describes its reply."""
+"""The TOP command, which shows why the cluster is slow.
+
+``kvstore/health/top_report.py`` describes its reply.
+"""

@@ -41,7 +41,7 @@ from kvstore.service.health_report import health_report
 from kvstore.state.local.slow_log import SlowLogEntry, merge_slow_logs, truncated_arg
 from kvstore.statistics.recent import TOOL_COMMANDS, WINDOW_S
 
-ROWS_SHOWN_MAX: Final = 10  # of clients, keys and blocked clients
+ROWS_SHOWN_MAX: Final = 10  # the most rows in each list of the report
 _TOOL_READS: Final = ("SCAN", "TYPE", "PTTL", "MEMORY")
 
 
@@ -96,7 +96,11 @@ def _age_s(entry: SlowLogEntry) -> float:
 def _slowest_command(
     summaries: Sequence[Summary], slow: Sequence[SlowLogEntry], visible: Visibility
 ) -> Incident | None:
-    """A script that is running long, or else the window's first of ``slow``."""
+    """Return a script that is running long right now, or else the slowest recent command.
+
+    ``slow`` must be sorted by duration, longest first. Only commands within the last WINDOW_S
+    count.
+    """
     for took_s, args in filter(None, (each["running_script"] for each in summaries)):
         return Incident(1000 * took_s, None, visible.describe(args))
     for entry in slow:
@@ -124,12 +128,13 @@ def _merge_writes(parts: Sequence[Writes]) -> Writes | None:
 def _merge_commands(summaries: Sequence[Summary]) -> list[Command]:
     rows: dict[str, Command] = {}
     for full_name, calls, took_s in (row for each in summaries for row in each["commands"]):
-        name = full_name.partition("|")[0]  # the store times no subcommands
+        name = full_name.partition("|")[0]  # times are recorded by command, not by subcommand
         if name in registry.COMMANDS and full_name not in TOOL_COMMANDS:
             row = rows.setdefault(name, Command(name=name, calls=0, time_ms=0.0))
             row["calls"] += calls
             row["time_ms"] = round(row["time_ms"] + 1000 * took_s, 3)
-    # The store also times the requests of tools, which are not counted.
+    # The reads of this project's own tools are timed, but their calls are not counted. Drop the
+    # rows that have only such time.
     called = (row for row in rows.values() if row["calls"] or row["name"] not in _TOOL_READS)
     return sorted(called, key=itemgetter("time_ms", "calls", "name"), reverse=True)
 
@@ -166,7 +171,7 @@ def _client_of(entry: SlowLogEntry) -> str:
 
 
 def _estimate(count: int) -> int:
-    """A count from a sample, without the digits that mean nothing."""
+    """Round a count to two significant digits, because it is only estimated from samples."""
     return round(count, 2 - len(str(count)))
 
 

@@ -1,7 +1,8 @@
 """One node's share of TOP: its recent activity, summarized for the node that asks.
 
-Nothing is filtered here: that node applies the ACL. The work grows with the samples of a minute,
-some thousands, and with the clients that are active or blocked. It holds no lock of the store.
+Nothing is filtered here, because the asking node applies the ACL. The cost depends on the number of
+request samples of the last minute (a few thousand), and on the number of active or blocked clients.
+The store lock is not taken.
 """
 
 from __future__ import annotations
@@ -28,10 +29,14 @@ from kvstore.state.local.slow_log import SlowLogEntry, truncated_arg, truncated_
 from kvstore.statistics.recent import WINDOW_S, Interval, RequestSample
 from raft.util.json_input import parse_json
 
-ROWS_MAX: Final = 100  # of each list; more than are shown, because nodes add up and the ACL hides
-SLOW_LOG_S: Final = 3600  # as far back as the status page's chart
+# The most rows in each list that a node returns. This is more than TOP shows, because the rows of
+# all nodes are added up, and the ACL may hide some.
+ROWS_MAX: Final = 100
+# How far back to look in the slow log. The status page's chart covers the same time.
+SLOW_LOG_S: Final = 3600
 SLOW_ENTRIES_MAX: Final = 10
-# A key or client with fewer samples may have been drawn by chance, and would weigh far too much.
+# A key or client with fewer samples is left out. It may have been sampled by chance, and its
+# estimate would be far too high.
 SAMPLES_MIN: Final = 3
 
 _Item = TypeVar("_Item")
@@ -42,22 +47,23 @@ class Summary(TypedDict):
 
     node: NodeSummary
     window_s: float
-    is_disk_stuck: bool  # for nodes of 0.8.0
+    is_disk_stuck: bool  # only nodes of version 0.8.0 read this
     commands: list[tuple[str, int, float]]  # name, calls, seconds
     clients: list[tuple[str, str, str, int, str]]  # host, name, user, requests, busiest address
     keys: list[tuple[int, str, int]]  # database, key, requests
-    blocked: list[tuple[str, int, str | None, int, float]]  # as ``BlockedClients``
+    blocked: list[tuple[str, int, str | None, int, float]]  # the fields of ``BlockedClients``
     largest_reply: tuple[int, float, list[str]] | None  # bytes, age in seconds, arguments
     running_script: tuple[float, list[str]] | None  # seconds so far, arguments
-    errors: NotRequired[dict[str, int]]  # by kind
-    connections: NotRequired[list[tuple[str, str, str, int]]]  # as ``ConnectionGroup``
+    errors: NotRequired[dict[str, int]]  # the number of error replies, by error code
+    connections: NotRequired[list[tuple[str, str, str, int]]]  # the fields of ``ConnectionGroup``
 
 
 class NodeActivity(NamedTuple):
-    """One node's answer."""
+    """One node's answer to the TOP query."""
 
     summary: Summary
-    slow_entries: Sequence[SlowLogEntry]  # the longest of the last hour, and of the window
+    # The slowest commands of the last hour, plus the slowest one within the last WINDOW_S.
+    slow_entries: Sequence[SlowLogEntry]
 
     @classmethod
     def decode(cls, answer: Argv) -> NodeActivity:
@@ -133,7 +139,10 @@ def _mean_phases(intervals: Sequence[Interval]) -> Writes | None:
 
 
 def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
-    """The means of ``count`` writes, from their total time in each phase; None without any."""
+    """Return the mean time per phase of ``count`` writes, or None if there were none.
+
+    ``totals_ms`` has their total time in the phases queue, disk, majority and apply.
+    """
     if not count:
         return None
     queue, disk, majority, apply = (round(total_ms / count, 3) for total_ms in totals_ms)
@@ -141,7 +150,11 @@ def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
 
 
 def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
-    """The sampled items with the highest total weight, without those that chance can explain."""
+    """Return the sampled items with the highest total weight, each with that total.
+
+    An item with very few samples is left out, unless its weights are 1, which means that every
+    request was recorded.
+    """
     weights: defaultdict[_Item, list[int]] = defaultdict(list)
     for item, weight in weighted:
         weights[item].append(weight)
@@ -154,7 +167,11 @@ def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
 
 
 def _busiest_clients(samples: Sequence[RequestSample]) -> list[tuple[str, str, str, int, str]]:
-    """Group the connections: a pool has many, and some applications open one for each request."""
+    """Return the busiest clients, with connections grouped by host, client name and user.
+
+    Single connections say little, because a pool has many, and some applications open one per
+    request.
+    """
     connections = Counter[tuple[str, bytes, str]]()
     for weight, address, name, user, _, _ in samples:
         connections[address, name, user] += weight
@@ -182,7 +199,7 @@ def _blocked_clients(
             spec = registry.lookup(blocked.argv)
             command = spec.name
             key = decode_arg(truncated_arg(registry.keys_of(spec, blocked.argv)[0]))
-        if command:  # else it has been served meanwhile
+        if command:  # empty if the client has been served meanwhile
             waits_s[command, client.database, key].append(now_s - client.last_request.at_s)
     rows = [(*group, len(each), max(each)) for group, each in waits_s.items()]
     return heapq.nlargest(ROWS_MAX, rows, key=lambda row: row[3])

@@ -1,7 +1,7 @@
-"""What of TOP's report a user may see.
+"""Decides which parts of TOP's report a user may see.
 
 Rule: TOP shows no more than the user could find out with the usual commands, and no key that the
-user may not read. Nothing is refused, so nothing reaches ACL LOG.
+user may not read. Hidden parts are left out rather than refused, so nothing is recorded in ACL LOG.
 """
 
 from __future__ import annotations
@@ -27,19 +27,24 @@ class Visibility:
         self.has_clients = self._user.can_run([b"CLIENT", b"LIST"])
 
     def has_key(self, text: str, database: int | None = None) -> bool:
-        """Whether the user may read this key. None: it may be in any database."""
+        """Whether the user may read this key. A ``database`` of None means that it is unknown."""
         user, key = self._user, encode_arg(text)
-        is_whole = len(key) <= SLOW_ARG_BYTES_MAX  # else it can't be matched with a pattern
+        # A key that was truncated can't be matched against the user's key patterns.
+        is_whole = len(key) <= SLOW_ARG_BYTES_MAX
         can_read = user.can_read_key(key) if is_whole else user.can_read_all_keys
         return can_read and user.can_use_database(database)
 
     def arguments(self, args: Sequence[str]) -> list[str]:
-        """A slow command as the user may see it. Any argument could reveal a key or its value."""
+        """Return a slow command's arguments as this user may see them.
+
+        Any argument could reveal a key or its value. So a user who can't read all keys gets only
+        the command's name, and its first key if that is readable.
+        """
         has_all_keys = self._user.can_read_all_keys and self._user.can_use_database(None)
         return [*args] if has_all_keys else self._name_and_key(args)
 
     def describe(self, args: Sequence[str]) -> str:
-        """A command in a few words, for a sentence."""
+        """Return a short description of a command, such as "GET key", for use in a sentence."""
         name, *key = self._name_and_key(args)
         spec = registry.COMMANDS.get(name)
         if spec is not None and "script" in spec.flags:
@@ -48,7 +53,7 @@ class Visibility:
 
     def _name_and_key(self, args: Sequence[str]) -> list[str]:
         argv, keys = [*map(encode_arg, args)], []
-        # It may be an internal command, or one whose arguments were cut off.
+        # The keys can't be found for an internal command, or if the arguments were truncated.
         with suppress(KVError, LookupError, ValueError):
             keys = [*map(decode_arg, registry.keys_of(registry.lookup(argv), argv)[:1])]
         return [args[0].upper(), *filter(self.has_key, keys)]
