@@ -51,7 +51,7 @@ CHANGE_OVERHEAD_BYTES: Final = 200
 WATCHED_VALUE_BYTES_MAX: Final = 1024 * 1024
 # If a database with more keys is flushed, watchers must reload everything.
 EMPTIED_MAX: Final = 10_000
-PROGRESS_INTERVAL_S: Final = 5.0  # between progress notifications
+PROGRESS_INTERVAL_S: Final = 5.0  # the time between progress notifications
 # How long a stopping node waits for the final progress notifications to be sent.
 FINAL_PROGRESS_WAIT_S: Final = 1.0
 LAG_CHECK_S: Final = 1.0  # how often to check whether a lagging watcher has missed changes
@@ -198,7 +198,7 @@ class ChangeFeed(ApplyObserver):
         with self._lock:
             if not self._is_running:
                 threading.Thread(target=self._run, name="change-feed", daemon=True).start()
-                self._is_running = True  # only if the thread could start
+                self._is_running = True  # set last, because starting the thread may fail
         watcher.revision = revision
         watcher.output_buffer.on_empty = self._wake.set
         watcher.push(encode_changes(watcher.form, revision, ()))
@@ -281,7 +281,8 @@ class ChangeFeed(ApplyObserver):
         if not self._keeps_changes:
             return
         revision = self._machine.store.revision
-        if revision > self._recent.end:  # advanced by a write that no watcher can see
+        # The revision may have been advanced by a write that no watcher can see.
+        if revision > self._recent.end:
             with self._lock:
                 self._recent.end = revision
         if self._pending != []:

@@ -100,7 +100,7 @@ def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
         return has_arrived(sock, later_bytes)
     try:
         return _unacked_bytes(sock) <= later_bytes + 1  # a FIN counts as a byte
-    except (OSError, ValueError):  # it is closed
+    except (OSError, ValueError):  # the socket is closed
         return False
 
 

@@ -258,7 +258,7 @@ class DuplexSocket:
         self.stall_s = stall_s
         self._may_receive = may_receive
         self._received: deque[bytes] = deque()
-        self.received_bytes = 0  # of buffered requests
+        self.received_bytes = 0  # the size of the buffered requests
         self._has_ended = False
 
     @property
@@ -347,7 +347,7 @@ class OutputBuffer:
         self._sock = sock
         self._replies = replies
         self._limit = limit
-        self._address = address  # of the client, for the log
+        self._address = address  # the client's address, for log messages
         # Guards the fields below, and every use of the socket except by ``output-drain``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)

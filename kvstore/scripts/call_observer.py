@@ -26,7 +26,8 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
-OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024  # per batch, including each key's overhead
+# The most bytes of accessed keys that one batch records, including each key's overhead.
+OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024
 # The most bytes of call arguments that one batch records for MONITOR.
 ARGV_BYTES_MAX: Final = 1024 * 1024
 _OVERHEAD_BYTES: Final = 50

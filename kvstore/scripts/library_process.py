@@ -13,7 +13,8 @@ from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.function_libraries import Library, library_from_report, library_name
 from kvstore.system.background_process import start_module
 
-TIMEOUT_S: Final = 60.0  # Redis gives each library half a second
+# The time limit for loading all libraries. As in Redis, each one may take half a second.
+TIMEOUT_S: Final = 60.0
 
 
 def load_libraries(codes: Sequence[bytes], redis_version: str) -> list[Library]:

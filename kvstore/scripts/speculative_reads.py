@@ -41,7 +41,7 @@ FORWARD_DIRECTLY_MAX: Final = 10_000  # the most entries in the table of such sc
 # A request is forwarded to the primary after this many runs that conflicted with newly applied
 # entries.
 TRIES_MAX: Final = 3
-REQUESTS_MAX: Final = 200  # per script batch
+REQUESTS_MAX: Final = 200  # the most requests in one script batch
 
 # The scripts (by SHA-1) and functions (by name) that a request calls.
 _ScriptNames = frozenset[bytes]
@@ -193,7 +193,9 @@ class SpeculativeRunner:
             is_ready = self._is_ready
             starts = barrier.error is None and not (is_ready or self._is_starting)
             self._is_starting |= starts
-        if barrier.error is not None:  # the barrier has already waited for a primary
+        # Don't forward the requests after a failure, because the barrier has already waited for a
+        # primary in vain.
+        if barrier.error is not None:
             for request in requests:
                 request.on_done(barrier.error, 0)
         elif is_ready:

@@ -139,7 +139,7 @@ class _BlockChangeTracker(ScriptWorkerRowTracker):
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        if keys and keys[0][:_ID_BYTES] in self.ids:  # all have the same id
+        if keys and keys[0][:_ID_BYTES] in self.ids:  # all keys belong to the same value
             super().touch_all(keys)
 
     def invalidate_all(self) -> None:

@@ -141,7 +141,8 @@ class ScriptWorker:
                     self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
                     message = ()
                 now_s = time.monotonic()
-                if now_s >= poll_s:  # even if the worker keeps sending queries
+                # Check the time limit regularly, even if the worker keeps sending queries.
+                if now_s >= poll_s:
                     poll_s = now_s + _POLL_S
                     if step != self._poll_progress():
                         step, since_s, cpu_s = self._last_started, now_s, self._cpu_time_s()

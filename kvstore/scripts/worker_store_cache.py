@@ -677,7 +677,9 @@ class WorkerKeyspace(Keyspace):
         otherwise.
         """
         keys = list(keys)
-        if self._has_names and not needs_values:  # KEYS or SCAN, which may list very many
+        # This is KEYS or SCAN, which may list very many keys. Fetch only those that may have
+        # expired.
+        if self._has_names and not needs_values:
             may_have_expired = self._expiry_candidates.__contains__
             self._alive.update(dict.fromkeys(filterfalse(may_have_expired, keys)))
             self._ensure_cached(filter(may_have_expired, keys))
@@ -697,7 +699,8 @@ class WorkerKeyspace(Keyspace):
         keeps_version: bool = False,
     ) -> None:
         if key not in self._known:
-            if expiry is not None:  # an expiry in the past changes only an existing key
+            # Fetch the old row, because an expiry in the past has an effect only if the key exists.
+            if expiry is not None:
                 self._ensure_cached((key,))
             self._known.add(key)
             self._prefetched.pop(key, None)

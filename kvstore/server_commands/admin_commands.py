@@ -366,7 +366,7 @@ def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) ->
     """
     try:
         answer = node.peers.probe_address(newcomer)
-    except (OSError, FrameError, ValueError) as error:  # ValueError: no host can have that name
+    except (OSError, FrameError, ValueError) as error:  # ValueError means an invalid host name
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):

@@ -113,7 +113,8 @@ def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
     """Return client-output-buffer-limit for all client classes, updated with those in ``text``."""
     limits = parse_limits(text)
-    service.proposer.try_catch_up()  # another node may just have set another class
+    # Catch up first, because another node may just have changed the limits of another class.
+    service.proposer.try_catch_up()
     return format_limits({**service.settings.buffer_limits, **limits}).encode()
 
 

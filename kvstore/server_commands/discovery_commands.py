@@ -217,7 +217,7 @@ class SwitchMasterNotifier:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._seen = 0, ""  # the leader change count and the advertised master
-        self._address: Address | None = None  # of the last known master
+        self._address: Address | None = None  # the address of the last known master
 
     def cron(self) -> None:
         """Publish the events if the master has changed. Called periodically by one thread."""

@@ -57,7 +57,9 @@ class BlockedClient:
         self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
         self.state = NEW
-        self.wait_entries: WaitTargets = {}  # its entries in the wait queues, once it is queued
+        # The keys that the client is queued on, each with its condition and command. Empty until it
+        # is queued.
+        self.wait_entries: WaitTargets = {}
         # The delivery of the client's pop that is in flight, or of the pop that has served it.
         self.delivery: Delivery | None = None
         # Set when the client is cancelled: the reply to send if it gets no element. It is None if

@@ -410,7 +410,8 @@ class BlockedClients(ApplyObserver):
         self._unconfirmed.pop(client, None)
         self._silent.discard(client)
         self._queues[client.database].remove(client, client.wait_entries)
-        self._mark_keys_ready(client)  # an element meant for this client goes to the next
+        # Recheck the keys, so that an element reserved for this client goes to the next one.
+        self._mark_keys_ready(client)
         self._answers.append(partial(client.on_done, result, index))
 
     def _mark_keys_ready(self, client: BlockedClient) -> None:
@@ -439,7 +440,8 @@ class BlockedClients(ApplyObserver):
                     **clients_to_serve(self._queues, databases, ready_keys)
                 }
                 for client in clients:
-                    if client not in found:  # a cancelled client may be in the queues too
+                    # Skip a cancelled client that was already found through its wait queues.
+                    if client not in found:
                         found[client] = self._check_or_enqueue(client, databases[client.database])
                 newly_blocked = (
                     (each.database, key) for each in clients for key in each.wait_entries

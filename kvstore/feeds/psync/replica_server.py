@@ -56,7 +56,8 @@ CHUNK_BYTES: Final = 1024 * 1024
 # which matters on a small machine. The pause adds this much replication lag.
 SEND_INTERVAL_S: Final = 0.02
 ACK_POLL_S: Final = 0.25  # how often to read a replica's ACKs
-KEEPALIVE_S: Final = 1.0  # between newlines to a replica that waits for a full sync
+# The time between keepalive newlines to a replica that waits for a full sync.
+KEEPALIVE_S: Final = 1.0
 
 _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECASE)
 _ACK_BYTES_MAX: Final = 64
@@ -131,7 +132,8 @@ class ReplicaServer:
         self._propose = propose
         self._defer_if_closed = defer_if_closed
         self._backoff = SyncBackoff(node.clock)
-        self.attached: tuple[RedisReplica, ...] = ()  # replaced when it changes
+        # The tuple is replaced on every change, so readers need no lock.
+        self.attached: tuple[RedisReplica, ...] = ()
         self._attached_lock = threading.Lock()
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0

@@ -32,7 +32,7 @@ from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-HEARTBEAT_S: Final = 0.2  # the minimum interval
+HEARTBEAT_S: Final = 0.2  # the minimum time between heartbeats
 # A longer gap between two runs of ``cron`` means that this node was suspended.
 HEARTBEAT_GAP_S_MAX: Final = 1.0
 
