@@ -1,8 +1,9 @@
 """Finds the append-only file (AOF) of a Redis beside its ``dump.rdb``.
 
-A Redis with ``appendonly yes`` reads that log at its start, and ignores the dump, which may be much older.
-File times can suggest that the log has later writes. They can't show that it has none: they are coarse, and
-a copy changes them. So any log is worth a warning.
+A Redis with ``appendonly yes`` loads the AOF at its start, and ignores the dump, which may be much
+older. File times can suggest that the AOF has newer writes than the dump. They cannot prove the
+opposite, because they are coarse, and copying a file changes them. So the loader warns about any
+AOF.
 """
 
 from __future__ import annotations
@@ -15,20 +16,24 @@ from typing import Final, NamedTuple
 
 from kvstore.in_place_of_redis.readers import rdb_file_reader
 
-# One file up to Redis 6. From Redis 7 on a directory with a base, which may be in RDB format, and increments.
+# Up to Redis 6, the AOF is one file. From Redis 7 on, it is a directory with a base file, which may
+# be in RDB format, and incremental files.
 _PATTERNS: Final = ("*.aof", "*.aof.gz", "*/*.aof", "*/*.base.rdb")
 _DIRECTORY: Final = "appendonlydir"
 
 
 class AppendOnlyFile(NamedTuple):
-    """A log that may have writes which a dump lacks."""
+    """An AOF that may contain writes which are missing from the dump."""
 
     path: Path
     seems_newer: bool
 
 
 def find_aof(dump: Path) -> AppendOnlyFile | None:
-    """The log beside a dump, one that seems newer first; None if there is none. Raises OSError."""
+    """Return an AOF that lies beside the dump, or None. Raises OSError.
+
+    If there are several, prefer one that seems newer than the dump.
+    """
     found = []
     for path in sorted(path for pattern in _PATTERNS for path in dump.parent.glob(pattern)):
         with suppress(OSError):  # a broken link, or Redis has just rewritten its log
@@ -42,9 +47,9 @@ def find_aof(dump: Path) -> AppendOnlyFile | None:
 
 def _seems_newer(log: Path, written_s: float, dump: Path) -> bool:
     if dump.name.endswith(".base.rdb") and log.name.endswith(".incr.aof"):
-        return True  # the increments of a log follow its base
+        return True  # incremental files are always newer than their base file
     if log.suffix != ".aof":
-        return False  # a rewrite of the log, or its compression, adds no writes
+        return False  # a base file or a compressed AOF can be recent without having newer writes
     with dump.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         began_s = rdb_file_reader.creation_time_s(data)
     return written_s > dump.stat().st_mtime or 0 < began_s < int(written_s)

@@ -1,7 +1,8 @@
 """``Call``: the retry state of one request in the client library.
 
-The rules are those of ``kvstore/client/client.py``. No I/O and no lock: a ``Call`` belongs to the
-thread that makes it, and a ``SessionHandle`` is shared by all threads of a process.
+This module implements the retry rules at the top of ``kvstore/client/client.py``. It does no I/O
+and takes no locks. A ``Call`` belongs to the thread that creates it, and a ``SessionHandle`` is
+shared by all threads of a process.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from kvstore.protocol.resp import encode_request
 
 OPEN_SESSION = [b"SESSION", b"OPEN"]
 _EXEC: Final = encode_request([b"EXEC"])
-BLOCK_FOREVER_S: Final = 24 * 3600.0  # no socket can wait for ever
+BLOCK_FOREVER_S: Final = 24 * 3600.0  # stands in for "forever", because timeouts must be finite
 
 
 class SessionHandle:
@@ -40,21 +41,25 @@ class SessionHandle:
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self._serials = itertools.count(1)
-        self._last_serial = 0  # a serial that was given out, so all later ones are higher
-        self._lowest: dict[object, int] = {}  # by caller: it asks for no serial below this one
+        self._last_serial = 0  # a recently issued serial; all future serials are higher
+        # For each call in progress (keyed by its caller token), the lowest serial that it may still
+        # send.
+        self._lowest: dict[object, int] = {}
 
     def begin(self, caller: object, lowest: int) -> int:
-        """Register a caller; returns the first serial whose reply the cluster must keep.
+        """Register a call in progress, and return the lowest serial that any call may still send.
 
-        ``caller`` goes on to ask for ``lowest`` and higher ones; 0: it has no serial yet.
+        The cluster must keep the cached replies from that serial on. ``lowest`` is the lowest
+        serial that ``caller`` will send, or 0 if it has no serial yet.
         """
         self._lowest[caller] = lowest or self._last_serial + 1
-        # A caller that is not in the copy begins later, so its serials are higher than this
-        # caller's lowest. (A dict can be copied while others change it, but not iterated.)
+        # A caller that registers after this copy gets higher serials, so it cannot lower the
+        # minimum. The copy is needed because a dict cannot be iterated while other threads change
+        # it.
         return min(self._lowest.copy().values())
 
     def next_serial(self) -> int:
-        """A serial for a write of a caller that has begun."""
+        """Return the serial for a new write. The caller must have called ``begin`` first."""
         serial = self._last_serial = next(self._serials)
         return serial
 
@@ -66,8 +71,8 @@ class SessionHandle:
 class Call:
     """One request, with the state that decides whether a retry is safe.
 
-    A write may be part of a transaction, with another one before or after it. Each has its own
-    serial, so none is applied twice.
+    A write may be sent in a transaction with a second write before or after it. Each write has its
+    own serial, so neither is applied twice.
 
     Invariant: once ``open`` is false, ``reply`` is what the caller gets.
     """
@@ -81,21 +86,23 @@ class Call:
         self, argv: list[bytes], before: list[bytes] | None = None, after: list[bytes] | None = None
     ) -> None:
         self._writes = [each for each in (before, argv, after) if each]
-        self._answer_at = 1 if before else 0  # among the replies to them
-        # How many replies come before the one that counts. If any, MULTI has to be sent before ``data``.
+        # the index of the reply to ``argv`` in the reply to EXEC
+        self._answer_at = 1 if before else 0
+        # For a transaction, the number of QUEUED replies that precede the reply to EXEC. If it is
+        # not 0, MULTI has to be sent before ``data``.
         self.more_replies = 2 if before or after else 0
-        # The answer may take ``wait_s`` longer than others.
+        # ``wait_s`` is how long a blocking command may block, which extends the timeout.
         self._reads, self.in_session, self.repeatable, self.wait_s = _classify_request(argv)
         self._session: SessionHandle | None = None
-        self._serials: list[int] = []  # in the session; empty: none yet
-        self._maybe_done = False  # by an earlier attempt
+        self._serials: list[int] = []  # one for each write; empty until ``prepare``
+        self._maybe_done = False  # whether an earlier attempt may have been applied
         self.open = True
         self.reply: Reply = None
         self.data = b"" if self.in_session else encode_request(argv)
 
     @property
     def serial(self) -> int:
-        """The first of its serials; 0: it has none yet."""
+        """The serial of the call's first write, or 0 if none is assigned yet."""
         return self._serials[0] if self._serials else 0
 
     @property
@@ -109,7 +116,11 @@ class Call:
         return self._maybe_done or not (self._reads or self.open)
 
     def bind_session(self, session: SessionHandle) -> None:
-        """Make the next attempt in this session. Closes the call if that is not safe."""
+        """Use this session for the next attempt.
+
+        If an attempt in another session may have been applied, fail the call instead, because the
+        new session could not detect the duplicate.
+        """
         if self._session is session:
             return
         if self._maybe_done:
@@ -118,7 +129,7 @@ class Call:
             self._session, self._serials = session, []
 
     def prepare(self, first_unanswered: int) -> None:
-        """Make ``data`` for the next attempt."""
+        """Encode the next attempt into ``data``, and assign serials if the call has none."""
         assert self._session is not None
         self._serials = self._serials or [self._session.next_serial() for _ in self._writes]
         self.data = b""
@@ -140,7 +151,7 @@ class Call:
                 self._maybe_done = not self._reads
                 self.open = self.repeatable
             case NoSessionError() | SerialReusedError() if self.serial and not self._maybe_done:
-                self._session = None  # do it in another one
+                self._session = None  # nothing was applied, so retry in a new session
             case KVError():
                 self.open = reply.retryable
             case _:
@@ -169,15 +180,16 @@ class Call:
         reply = self.reply
         if not self._maybe_done or not isinstance(reply, KVError) or not reply.definite:
             return
-        # The refusal says only that the last attempt was not applied. (Under a serial the store
-        # knows of the earlier ones, so its own errors hold for all.)
+        # An earlier attempt may have been applied, and this error only says that the last attempt
+        # was not. So the outcome is unknown. The exception is an error from executing a write in a
+        # session: the store deduplicates by serial, so that error is the result of all attempts.
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
             message = f"An earlier attempt may have been done. The last one was not: {reply}"
             self.reply = OutcomeUnknownError(message)
 
 
 def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
-    """Close each open read that, if sent again, could see a later write of its pipeline."""
+    """Fail each unanswered read whose retry could see a later write of the same pipeline."""
     written: set[bytes | None] = set()
     for call in reversed(pipeline):
         is_read, keys = _classify_key_access(call.argv)
@@ -192,7 +204,10 @@ def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
 
 
 def _classify_key_access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
-    """Whether a request is a read of keys, and the keys that it reads or writes. None stands for any key."""
+    """Return whether the request is a read, and the keys that it reads or writes.
+
+    None in the set of keys means that the request may touch any key.
+    """
     try:
         spec = lookup(argv)
         keys: set[bytes | None] = {*keys_of(spec, argv)}
@@ -206,7 +221,7 @@ def _classify_key_access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
 
 
 def _block_time_s(argv: list[bytes]) -> float:
-    """How long a request may wait for an element."""
+    """Return how many seconds a blocking command may block, or 0 if it does not block."""
     try:
         duration_ms = wait_ms(argv)
     except BadRequestError:
@@ -219,15 +234,17 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     try:
         spec = lookup(argv)
     except BadRequestError:
-        # It is wrong, or a command of a newer server. The server will say; assume nothing.
+        # The command is invalid, or only a newer server knows it. Let the server decide, and assume
+        # that a retry is not safe.
         return False, False, False, 0.0
-    # If a session is opened twice, the unused one expires by itself. A published message is not
-    # stored, but subscribers would get it twice.
+    # SESSION OPEN counts as a read below, because a duplicate session just expires unused. PUBLISH
+    # (flag "primary") does not: it stores nothing, but subscribers would get the message twice.
     changes = spec.flags & {"write", "admin", "script", "primary"}
     # A second CLIENT KILL would hit the clients that have just reconnected.
     kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
     reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
-    # An element that this client has blocked for, and not read, is requeued.
+    # A blocking pop is safe to retry, because the server requeues an element whose reply the client
+    # has not read.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     reads |= wait_s > 0
     in_session = "write" in spec.flags and spec.name != "SESSION" and not reads

@@ -1,32 +1,37 @@
 """``KVStoreClient``: uses a cluster as one store, across failovers.
 
-Rule 1: every write has its own serial in a client session (thesis 6.3). So it is applied exactly
-once, however often it is sent, and every reply to it is the first one.
-Rule 2: that makes it safe to retry any request, on another node and after a backoff, until it is
-answered or ``timeout_s`` has passed. It makes no difference whether the request was refused (no
-connection, MOVED, CLUSTERDOWN, BUSY) or may have been applied (the connection broke after it was
-sent, or the node said UNKNOWN).
-Rule 3: once an attempt may have been applied, only a reply of the store itself is definite. If none
-comes in time, the caller gets ``OutcomeUnknownError`` and can check.
-Rule 4: a client belongs to one cluster, that of the first node that answered. It skips a node of
-another cluster, which may have got the address of a dead node. But if that other cluster has a
-primary, and members at more than half of the addresses where ours had its voters, ours can't have a
-majority there any more: it was restored, or bootstrapped again. Then the client continues with the
-new cluster, in a new session. The outcome of a write that was in flight is unknown.
-Rule 5: each process has its own connections and its own session. A forked child leaves its parent's
-alone.
-Rule 6: there are no locks. A fork could copy a lock that is held, an interrupt could leave one
-held, and a signal handler that uses the client would wait for the very call that it interrupts.
-Instead, each step on shared data is one operation of a builtin type. Where two steps depend on each
-other, a comment says what may happen between them.
+Rule 1: every write has its own serial number in a client session (Raft thesis, section 6.3). The
+cluster applies the write exactly once, however often it is sent, and answers each retry with the
+cached first reply.
+Rule 2: reads and writes can therefore be retried safely, on another node and after a backoff, until
+they are answered or ``timeout_s`` has passed. This holds for a request that was refused (no
+connection, MOVED, CLUSTERDOWN, BUSY), and also for one that may have been applied (the connection
+broke after it was sent, or the node replied UNKNOWN). Scripts, PUBLISH and administrative commands
+have no serial, so they are retried only after a refusal.
+Rule 3: once an attempt may have been applied, the refusal of a later attempt proves nothing. Only
+the result of executing the command settles the outcome. If no result arrives in time, the caller
+gets ``OutcomeUnknownError``, and can read the key to find out.
+Rule 4: a client belongs to the cluster of the first node that answered it. It skips nodes of other
+clusters, because such a node may have taken over the address of a dead node. There is one
+exception: the other cluster has a primary, and has members at more than half of the addresses of
+our cluster's voters. Then our cluster can no longer have a majority at those addresses, so it must
+have been restored or bootstrapped again. The client continues with the new cluster, in a new
+session. The outcome of a write that was in flight is unknown.
+Rule 5: each process has its own connections and its own session. A forked child never uses the
+connections or the session of its parent.
+Rule 6: the client uses no mutexes. A fork could copy a mutex that is held, an interrupt could leave
+one held, and a signal handler that uses the client would wait for the very call that it interrupts.
+Instead, each step on shared data is one atomic operation of a builtin type. Where two steps depend
+on each other, a comment says what may happen between them.
 
-The first write opens the session. A session expires after an hour without a write, and is then
-replaced. If a write was in flight in it, the outcome of that write is unknown.
+The first write opens the session. A session expires after an hour without a write, and the client
+then opens a new one. The outcome of a write that was in flight in the expired session is unknown.
 
-Any number of threads may share a client: each call takes its own connection from the pool. The
-client starts no thread, except one for each lock that it holds (``kvstore/client/lock.py``).
-``kvstore/client/call_retries.py`` decides when a request may be retried, ``kvstore/client/pool.py`` on
-which node.
+Any number of threads may share a client, because each call takes its own connection from the pool.
+The pool tracks that connection under a *caller*, a token object that is created for the call. The
+client starts no thread, except one for each distributed lock that it holds
+(``kvstore/client/lock.py``). ``kvstore/client/call_retries.py`` decides whether a request may be
+retried, and ``kvstore/client/pool.py`` chooses the node.
 """
 
 from __future__ import annotations
@@ -83,21 +88,21 @@ from kvstore.text.manual_links import cluster_command
 Argument = str | bytes | int
 
 DEFAULT_NODES: Final = ("127.0.0.1:6379", "127.0.0.1:6380", "127.0.0.1:6381")
-# A node that answers nothing on a new connection within this time is skipped for a while. The
-# others may still redirect to a primary that hangs, until they elect another one. The time
-# doubles in each pass over the nodes, because all of them may be slow.
+# How long a node may take to answer the first request on a new connection. A node that takes longer
+# is skipped for a while, even if other nodes still redirect to it: it may be a primary that hangs.
+# The wait doubles each time the node stays silent, because all nodes may be slow.
 PROBE_S_MAX: Final = 1.0
 BACKOFF_S_MIN: Final = 0.020
 BACKOFF_S_MAX: Final = 0.500
-# How much is sent before replies are read. It fits into the sockets' buffers. Otherwise a client
-# that still sends and a server that already answers could wait for each other.
+# The most data that a pipeline sends before it reads replies. This much fits into the socket
+# buffers. With more, the client and the server could both block in a send, and deadlock.
 CHUNK_BYTES_MAX: Final = 64 * 1024
 CHUNK_REQUESTS_MAX: Final = 1024
 CLOSE_S_MAX: Final = 0.5
 _CONNECTION_SCOPED_REASON: Final = (
     "it depends on one connection, and this client pools several. Use redis-cli or a Redis library"
 )
-# Commands that are not sent, and why.
+# The commands that this client refuses to send, each with the reason for the error message.
 UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     **{
         row.name.encode(): _CONNECTION_SCOPED_REASON
@@ -112,14 +117,14 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     b"BACKUP": f"its answer is a stream; use {cluster_command('backup')}",
     b"ONCE": _CONNECTION_SCOPED_REASON,
 }
-# The subcommands of CLIENT that leave their own connection as it is.
+# The subcommands of CLIENT that are allowed, because they do not change the connection's state.
 _SUITABLE_CLIENT_SUBCOMMANDS: Final = frozenset(
     b"GETNAME GETREDIR HELP ID INFO KILL LIST PAUSE TRACKINGINFO UNBLOCK UNPAUSE".split()
 )
 
 
 class Versioned(NamedTuple):
-    """A value and the version under which ``cas`` will replace it."""
+    """A value and its version. Pass the version to ``cas`` to replace the value."""
 
     value: JSONValue
     version: int
@@ -128,7 +133,8 @@ class Versioned(NamedTuple):
 def _to_bytes(argument: object) -> bytes:
     if isinstance(argument, bytes):
         return argument
-    # The text of anything else, such as "None" or "['a', 'b']", would silently be another key.
+    # Refuse other types. Converting them to text, such as "None" or "['a', 'b']", would silently
+    # address the wrong key.
     if isinstance(argument, bool) or not isinstance(argument, str | Number):
         several = isinstance(argument, Iterable) and not isinstance(argument, bytearray)
         hint = "; to pass all that is in it, write delete(*keys), exists(*keys) or mget(keys)"
@@ -136,7 +142,7 @@ def _to_bytes(argument: object) -> bytes:
             f"a key, or any argument of a request, is text, bytes or a number, not {argument!r:.80}"
             f" ({type(argument).__name__}){hint if several else ''}"
         )
-    # Surrogates keep keys unharmed that another client stored as bytes that are not UTF-8.
+    # With surrogateescape, a key that is not valid UTF-8 is encoded back to its original bytes.
     return str(argument).encode("utf-8", "surrogateescape")
 
 
@@ -166,23 +172,23 @@ def _backoff_delays() -> Iterator[float]:
 class KVStoreClient:
     """A client of a cluster: JSON values under text keys. The rules are at the top of the module.
 
-    ``nodes`` are addresses of the cluster (``"host:port"``, or
-    ``"rediss://user:password@host:port/3"``).
-    ``DEFAULT_NODES`` has the ports 6379 to 6381 of this host. At least one node has to be alive at the
-    first call; the client learns the others. Behind NAT, give an address for each node. Without a URL
-    or a ``login``, a password or TLS is taken from the environment: see ``LOGIN_VARIABLES`` in
+    ``nodes`` are addresses of the cluster: ``"host:port"``, or
+    ``"rediss://user:password@host:port/3"``. The default is the ports 6379 to 6381 of this host. At
+    least one of these nodes has to be alive at the first call, and the client learns the other
+    addresses from it. Behind NAT, give an address for each node. Unless a URL or ``login`` gives
+    them, the password and the TLS files are taken from the environment: see ``LOGIN_VARIABLES`` in
     ``kvstore/client/login.py``.
 
     ``timeout_s`` covers a whole call with all its attempts. Every method may raise
     ``NoPrimaryError`` (not done in time) or another error of ``kvstore.errors``. Writes may raise
-    ``OutcomeUnknownError`` if no answer came in time. Scripts, messages and administrative commands
-    are sent only once.
+    ``OutcomeUnknownError`` if no answer came in time. Scripts, published messages and
+    administrative commands are never sent again if they may have been executed.
 
     A value is a ``JSONValue``, and comes back as it was stored. What other clients have stored is read
     as JSON if it is JSON, and otherwise as text. A stored ``1.10`` becomes a subclass of ``float``, for
     which orjson needs ``default=float``.
 
-    A user with ACL rules for single commands also needs:
+    A user whose ACL allows only individual commands also needs these permissions:
 
         any call                                +cluster
         writes                                  +session
@@ -207,9 +213,9 @@ class KVStoreClient:
         if not 0 < timeout_s < math.inf:
             raise ValueError("timeout_s must be a number of seconds, more than 0")
         self._timeout_s = timeout_s
-        # How long to wait for a silent node if it is safe to ask another one. A node that hangs and
-        # a route that is lost both show as silence. A third of the time leaves enough for two more
-        # nodes.
+        # How long to wait for a silent node before trying another one, if the request is safe to
+        # retry. Silence may mean a node that hangs or a lost route. A third of the timeout leaves
+        # time for two more nodes.
         self._idle_timeout_s = timeout_s / 3
         self._answered_by = threading.local()
         self._closed = False
@@ -232,14 +238,14 @@ class KVStoreClient:
         pool.close_idle()
 
     def in_database(self, number: int, *, timeout_s: float | None = None) -> KVStoreClient:
-        """Another client of the same cluster, for the keys of this database. Close it too.
+        """Return a new client for another database of the same cluster.
 
-        Without a ``timeout_s`` of its own it has the one of this client.
+        The caller must close the new client too. ``timeout_s`` defaults to this client's timeout.
         """
         return self._clone_with_login(replace(self._pool.login, database=number), timeout_s)
 
     def as_user(self, password: str, user: str = "") -> KVStoreClient:
-        """Another client of the same cluster, with this login. Close it too."""
+        """Return a new client that logs in as another user. The caller must close it too."""
         return self._clone_with_login(replace(self._pool.login, user=user, password=password))
 
     def _clone_with_login(self, login: Login, timeout_s: float | None = None) -> KVStoreClient:
@@ -248,7 +254,7 @@ class KVStoreClient:
 
     @property
     def database(self) -> int:
-        """The number of the database whose keys it sees."""
+        """The number of the database that this client uses."""
         return self._pool.login.database
 
     @property
@@ -273,10 +279,13 @@ class KVStoreClient:
         ttl_s: float | None = None,
         keep_ttl: bool = False,
     ) -> bool:
-        """Store ``value``. False if nothing was done: ``nx`` found the key, or ``xx`` did not find it.
+        """Store ``value``, and return whether it was stored.
 
-        By default the key never expires, even if it had a time to live. With ``ttl_s`` it expires that
-        many seconds after the write (``math.inf``: never), with ``keep_ttl`` when it would have before.
+        With ``nx`` it is stored only if the key does not exist, and with ``xx`` only if it does.
+
+        By default the key never expires, even if it had a time to live. With ``ttl_s`` it expires
+        that many seconds after the write (``math.inf`` means never). With ``keep_ttl`` it keeps its
+        current expiry.
         """
         argv: list[Argument] = ["SET", key, text_or_json_bytes(value)]
         if nx:
@@ -309,23 +318,22 @@ class KVStoreClient:
         ttl_s: float | None = None,
         keep_ttl: bool = False,
     ) -> int:
-        """Store ``value`` if the key still has ``version`` (0: there is no such key).
+        """Store ``value`` if the key still has ``version``, and return the new version.
 
-        Returns the new version.
-
-        Raises ``MismatchError`` with the present version otherwise. By default the key never expires,
-        even if it had a time to live. ``ttl_s`` and ``keep_ttl`` are those of ``set``.
+        Version 0 means that the key must not exist. If the version differs, this raises
+        ``MismatchError`` with the current version. By default the key never expires, even if it had
+        a time to live. ``ttl_s`` and ``keep_ttl`` work as in ``set``.
         """
         data, expiry = text_or_json_bytes(value), _expiry_options(ttl_s, keep_ttl)
         if keep_ttl:
-            # A new expiry is a new version. So either this is the expiry of ``version``, or CAS
-            # fails.
+            # Reading the expiry in a separate request is safe. A change of the expiry also changes
+            # the key's version, so the CAS below would fail.
             at_ms = expect_type(int, self.execute("PEXPIRETIME", key))
             expiry = ["PXAT", at_ms] if at_ms > 0 else []
         if not expiry:
             return expect_type(int, self.execute("CAS", key, version, data))
-        # CAS itself takes no expiry. So it stores a unique marker, which the SET in the same
-        # transaction replaces. Nobody sees the marker.
+        # CAS has no expiry option. So CAS stores a unique marker, and a SET in the same transaction
+        # replaces the marker with the value and its expiry. No other client can see the marker.
         mark = secrets.token_bytes(16)
         set_value = ("SET", key, data, "IFEQ", mark, *expiry)
         return expect_type(
@@ -361,10 +369,11 @@ class KVStoreClient:
             self.execute(*argv)
 
     def incr(self, key: str, by: int = 1, *, ttl_s: float | None = None) -> int:
-        """Add to a whole number, or to 0 if there is no such key; returns the sum.
+        """Add ``by`` to the integer at ``key``, and return the sum. A missing key counts as 0.
 
-        A key that is there keeps its time to live. One that this creates never expires, or with
-        ``ttl_s`` after so many seconds: ``incr(f"logins:{user}", ttl_s=60)`` counts those of a minute.
+        An existing key keeps its time to live. A key that this call creates expires after ``ttl_s``
+        seconds, or never by default. For example, ``incr(f"logins:{user}", ttl_s=60)`` counts the
+        logins within one minute.
         """
         return expect_type(int, self._execute_with_initial_ttl(["INCRBY", key, by], "0", ttl_s))
 
@@ -373,7 +382,10 @@ class KVStoreClient:
         return expect_type(int, self._execute_with_initial_ttl(["DECRBY", key, by], "0", ttl_s))
 
     def append(self, key: str, text: str, *, ttl_s: float | None = None) -> int:
-        """Add to the end of the stored text; returns its length in bytes. ``ttl_s`` is that of ``incr``."""
+        """Append to the stored text, and return its new length in bytes.
+
+        ``ttl_s`` applies only if the key is created, as in ``incr``.
+        """
         return expect_type(int, self._execute_with_initial_ttl(["APPEND", key, text], "", ttl_s))
 
     def _execute_with_initial_ttl(
@@ -419,26 +431,29 @@ class KVStoreClient:
     # ---- Changes ----
 
     def watch(self, *patterns: str, since: int | None = None) -> Changes:
-        """The changes of all keys that match one of these glob patterns: an iterator, which waits for more.
+        """Return a blocking iterator over the changes of all keys that match a glob pattern.
 
             with kv.watch("config:*") as changes:
                 for change in changes:
                     print(change.key, change.value)
 
-        It begins after everything that was acknowledged before this call, or after the revision
-        ``since``, such as ``changes.revision`` of an earlier run. Raises ``ChangesGoneError`` if what came
-        after that is no longer known. With ``since=0`` all keys come first as they are.
+        By default the iterator begins after all writes that were acknowledged before this call. To
+        resume an earlier run, pass its ``changes.revision`` as ``since``. That raises
+        ``ChangesGoneError`` if the cluster no longer has the changes after that revision. With
+        ``since=0``, the iterator first yields the current value of every matching key.
         """
         if not patterns:
             raise BadRequestError('watch needs a key or a pattern: watch("*") has all changes')
         for pattern in patterns:
-            if not isinstance(pattern, str | bytes):  # such as a revision, or a list
+            # for example a revision, or a list of patterns
+            if not isinstance(pattern, str | bytes):
                 raise TypeError(
                     f"a pattern is text, not {pattern!r:.80}: watch(*patterns, since=revision)"
                 )
-        if not isinstance(since, int | None):  # it may have been read from a file
+        # for example a revision that was read from a file as text
+        if not isinstance(since, int | None):
             raise TypeError(f"since is a number, such as changes.revision, not {since!r}")
-        self.ping()  # so that it is known who is the primary
+        self.ping()  # finds out which node is the primary
         return Changes(
             lambda: self._pool_for_this_process().directory.watch_candidate_order(),
             self._connect_watcher,
@@ -464,11 +479,11 @@ class KVStoreClient:
     ) -> AbstractContextManager[Lock]:
         """Hold a lock: ``with kv.lock("report") as lock``. Only one client in the cluster has it.
 
-        It is renewed in the background, and ends ``ttl_s`` seconds after its holder dies. If it is
-        not free within ``wait_s``, ``LockTimeoutError`` is raised. ``lock.is_held()`` tells whether it
-        was lost meanwhile; if so, the end of the block raises ``LockLostError``. ``lock.fence`` is
-        higher than that of every earlier holder. Send it along with what you write elsewhere, as
-        ``docs/LOCKS.md`` shows.
+        The lock is renewed in the background, and expires ``ttl_s`` seconds after its holder dies.
+        If it is not free within ``wait_s``, ``LockTimeoutError`` is raised. ``lock.is_held()``
+        returns False once the lock is lost, and the end of the block then raises ``LockLostError``.
+        ``lock.fence`` is a fencing token, which is higher for each new holder. Send it along with
+        your writes to other systems, as ``docs/LOCKS.md`` shows.
         """
         return hold_lock(self.execute, name, _milliseconds(ttl_s), wait_s)
 
@@ -487,7 +502,10 @@ class KVStoreClient:
         return self.execute("PING") == "PONG"
 
     def status(self, node: str | None = None) -> dict[str, JSONValue]:
-        """STATUS of the node this client talks to, or of ``node`` (OSError: it does not answer)."""
+        """Return the STATUS of ``node``, or by default of the node that this client uses.
+
+        Raises OSError if ``node`` does not answer.
+        """
         if node is None:
             return parse_json_reply(self.execute("STATUS"))
         return parse_json_reply(self.ask(node, "STATUS"))
@@ -495,7 +513,8 @@ class KVStoreClient:
     def statuses(self) -> dict[str, dict[str, JSONValue] | None]:
         """STATUS of every known node by address; None for a node that does not answer."""
         pool = self._pool_for_this_process()
-        with suppress(ConnectionError):  # another cluster has just taken the place of this one
+        # The reply may come from a cluster that has just replaced ours. Ignore that view.
+        with suppress(ConnectionError):
             pool.directory.update_view(ClusterView.parse(self.execute("CLUSTER")))
         found: dict[str, dict[str, JSONValue] | None] = {}
         for address in self._pool.directory.nodes():
@@ -519,12 +538,12 @@ class KVStoreClient:
             return connection.ask([_to_bytes(arg) for arg in argv], deadline)
 
     def open_connection(self, address: Address | None = None) -> NodeConnection:
-        """A connection that the caller owns and closes, by default to the primary.
+        """Open a connection outside the pool, by default to the primary.
 
-        Nothing on it is retried.
+        The caller must close it. Requests on it are not retried.
         """
         if address is None:
-            self.ping()  # so that it is known who is the primary
+            self.ping()  # finds out which node is the primary
             address = self._pool.directory.pick_node(())
         try:
             return self._connect_watcher(address, time.monotonic() + self._timeout_s)
@@ -542,11 +561,11 @@ class KVStoreClient:
         return reply
 
     def execute_many(self, requests: Iterable[Sequence[Argument]]) -> list[Reply]:
-        """Pipeline many requests, and return their replies. Errors are returned in position.
+        """Pipeline many requests, and return their replies. Errors are returned, not raised.
 
-        Around a failover some requests may be sent again after later ones were done. If the order
-        of requests matters, make separate calls. A read never sees a later write, though: where it
-        could, its reply is an OutcomeUnknownError.
+        During a failover, a request may be retried after later ones were executed. If the order
+        matters, make separate calls. A read never sees a later write of the same pipeline, though:
+        if a retry could see one, the read's reply is an OutcomeUnknownError.
         """
         return self._execute_calls([self._make_call(argv) for argv in requests])
 
@@ -557,7 +576,7 @@ class KVStoreClient:
             self._run_with_caller_cleanup(
                 lambda caller: self._run_with_retries(caller, calls, deadline)
             )
-        except KVError as error:  # a node does not let this client in
+        except KVError as error:  # a node refused the client itself, for example its login
             if not any(call.may_have_taken_effect for call in calls):
                 raise
             message = f"An earlier attempt may have been done. Then no other was possible: {error}"
@@ -571,10 +590,15 @@ class KVStoreClient:
         before: Sequence[Argument] = (),
         after: Sequence[Argument] = (),
     ) -> Reply:
-        """Execute a write atomically with another before or after it; returns the former's reply."""
+        """Execute ``argv`` in one transaction with the write ``before`` or ``after`` it.
+
+        Returns the reply to ``argv``.
+        """
         requests = [[_to_bytes(arg) for arg in args] for args in (argv, before, after)]
         for request in filter(None, requests):
-            validate(request)  # EXEC would still execute the others
+            # Check the arguments here. If one command failed inside EXEC, the others would still be
+            # executed.
+            validate(request)
         call = Call(*requests)
         (reply,) = self._execute_calls([call])
         if isinstance(reply, KVError):
@@ -582,7 +606,10 @@ class KVStoreClient:
         return reply
 
     def _run_with_caller_cleanup(self, work: Callable[[object], None]) -> None:
-        """Run ``work`` with a new caller token, and clean up after it, whatever interrupts it."""
+        """Call ``work`` with a new caller token, and always release what the token holds.
+
+        The pool tracks a call's connection and its session serials under this token.
+        """
         caller = object()
         try:
             try:
@@ -590,7 +617,7 @@ class KVStoreClient:
             finally:
                 self._pool.release_caller_resources(caller)
         finally:
-            # Once more, because the interrupt may have hit the first one.
+            # Release again, because a KeyboardInterrupt may have cut the first release short.
             self._pool.release_caller_resources(caller)
 
     def _make_call(self, argv: Sequence[Argument]) -> Call:
@@ -603,7 +630,7 @@ class KVStoreClient:
         return Call(args)
 
     def _pool_for_this_process(self) -> ConnectionPool:
-        """The pool of this process."""
+        """Return the connection pool. After a fork, replace the parent's pool with a new one."""
         if self._closed:
             raise RuntimeError("the client is closed")
         pool = self._pool
@@ -613,16 +640,16 @@ class KVStoreClient:
         return self._pool
 
     def _replace_pool(self, old: ConnectionPool, new: ConnectionPool) -> None:
-        if self._pool is old:  # else another thread was faster
+        if self._pool is old:  # otherwise another thread has already replaced it
             self._pool = new
 
     def _run_with_retries(self, caller: object, calls: Sequence[Call], deadline: float) -> None:
         """Retry until every call is answered or the deadline has passed."""
         backoff = _backoff_delays()
-        # Why each node failed. It is tried again only after a backoff, because nodes may redirect
-        # to each other, or to a dead one.
+        # The nodes that have failed, each with the reason. Such a node is tried again only after a
+        # backoff, because nodes may redirect to each other, or to a dead node.
         failures: dict[Address, str] = {}
-        wait_s_min: dict[Address, float] = {}  # for the nodes that have not answered
+        wait_s_min: dict[Address, float] = {}  # longer timeouts for nodes that did not answer
         waiting = deque(calls)
         while waiting:
             pool = self._pool_for_this_process()
@@ -638,7 +665,8 @@ class KVStoreClient:
             address = pool.directory.pick_node(failures)
             if address in failures:
                 time.sleep(min(next(backoff), max(0.0, deadline - time.monotonic())))
-            # Out of time: another attempt could only make the outcome unknown.
+            # The deadline has passed. Another attempt could not be awaited, so it would only turn a
+            # definite failure into an unknown outcome.
             if time.monotonic() >= deadline:
                 why = _timeout_message(
                     len(calls) - len(waiting), len(calls), self._timeout_s, failures
@@ -658,7 +686,7 @@ class KVStoreClient:
                 wait_s_min.get(address, 0.0),
                 may_redirect=not failures,
             )
-            if failure is None:  # no call is open
+            if failure is None:  # every call of the chunk has its final reply
                 backoff = _backoff_delays()
                 failures.clear()
                 continue
@@ -666,7 +694,8 @@ class KVStoreClient:
             wait_s_min[address] = 2 * (wait_s_min.get(address) or PROBE_S_MAX) if is_silent else 0.0
             fail_overtaken_reads(chunk)
             waiting.extendleft(call for call in reversed(chunk) if call.open)
-            # An attempt that the deadline has cut short tells less than the one before it.
+            # If the deadline cut this attempt short, keep the node's earlier failure, which makes a
+            # more useful error message.
             if address not in failures or time.monotonic() < deadline:
                 failures[address] = _describe_failure(failure, pool.directory)
             if isinstance(failure, NoSessionError | SerialReusedError) and pool.session is session:
@@ -683,9 +712,10 @@ class KVStoreClient:
         *,
         may_redirect: bool,
     ) -> KVError | None:
-        """Send the calls to one node and hand them its replies; returns the failure, if any.
+        """Send the calls to one node, and pass each its reply. Return the failure, if any.
 
-        If the connection is new and ``may_redirect``, they go to the primary instead: it is faster.
+        While connecting, the node may name another node as the primary. With ``may_redirect``,
+        nothing is sent then, and a NotPrimaryError is returned, because the primary answers faster.
         """
         answered = 0
         sent = 0  # how many calls may have reached the node
@@ -696,14 +726,15 @@ class KVStoreClient:
                 self._release_connection(caller, pool)
                 pool.directory.on_redirect(primary)
                 return NotPrimaryError("", *primary)
-            if calls[0].more_replies:  # then it is alone
+            if calls[0].more_replies:  # a transaction, which is always the only call
                 hung_at = time.monotonic() + self._idle_timeout_s
                 connection.begin_transaction(min(deadline, hung_at))
             sent = len(calls) - 1  # if sending fails, the last request is not complete
             try:
                 connection.send(b"".join(call.data for call in calls), deadline)
             except ConnectionError:
-                # A node that closes because a request is too large says so first.
+                # A node that rejects an oversized request sends an error before it closes the
+                # connection. Read that error.
                 final_replies = _final_replies(calls, connection.drain_replies())
                 for call, reply in zip(calls, final_replies, strict=False):
                     call.on_reply(reply)
@@ -741,23 +772,31 @@ class KVStoreClient:
     # ---- The session ----
 
     def _open_session(self, caller: object, pool: ConnectionPool, deadline: float) -> None:
-        """Give the pool a session for writes. Raises what a request may raise."""
+        """Open a client session and store it in the pool. Raises KVError if that fails."""
         call = Call(OPEN_SESSION)
         self._run_with_retries(caller, [call], deadline)
         if isinstance(call.reply, KVError):
-            # Even if a session was opened, the write that needs it was not sent.
+            # It does not matter whether a session was opened. The write that needs it was never
+            # sent, so report a definite failure.
             raise call.reply if call.reply.definite else NoPrimaryError(str(call.reply))
         session = SessionHandle(expect_type(int, call.reply))
         if self._pool is not pool:
-            return  # it may belong to either cluster; unused, it ends by itself
+            # The cluster was replaced meanwhile, and the session may belong to either cluster.
+            # Leave it unused, and it will expire.
+            return
         if pool.session is None:
             pool.session = session
-        else:  # another thread was faster; it may also have taken the only idle connection
+        else:
+            # Another thread opened a session first, so close ours. This cannot use
+            # ``_close_session``, because that thread may have taken the only idle connection.
             close = Call([b"SESSION", b"CLOSE", b"%d" % session.id])
             self._run_with_retries(caller, [close], time.monotonic() + CLOSE_S_MAX)
 
     def _close_session(self, caller: object, pool: ConnectionPool, session: SessionHandle) -> None:
-        """Free the cluster's memory, if that is quickly done. Otherwise the session ends by itself."""
+        """Close the session to free its memory in the cluster, if a connection is idle.
+
+        This is best effort: a session that is not closed expires by itself.
+        """
         connection = pool.take_idle(caller, pool.directory.pick_node(()))
         if connection is None:
             return
@@ -779,12 +818,15 @@ class KVStoreClient:
         deadline: float,
         wait_s_min: float = 0.0,
     ) -> tuple[NodeConnection, Address | None]:
-        """A connection for the caller, to a node that lives and belongs to this cluster. Raises OSError.
+        """Get a connection for the caller, and check that the node is alive and in our cluster.
 
-        If the node was asked, and has said that another one is the primary, also where that is.
+        Returns the connection, and the primary's address if the node has just named another node as
+        the primary. Raises OSError.
 
-        The kernel accepts connections for a process that hangs. So the first request on a new
-        connection is one that can be repeated. ``wait_s_min`` extends the usual waits for both.
+        The kernel accepts connections even for a process that hangs. So a new connection is first
+        probed with CLUSTER, which is safe to repeat. So is an idle one, if the client's view of the
+        cluster is stale. ``wait_s_min`` is a lower limit for the timeouts of the connect and of the
+        probe.
         """
         directory = pool.directory
         connection = pool.take_idle(caller, address)
@@ -809,7 +851,7 @@ class KVStoreClient:
         return connection, view.primary if view.primary != address else None
 
     def _change_cluster(self, pool: ConnectionPool, view: ClusterView) -> None:
-        """Switch to the cluster that has replaced this one (rule 4)."""
+        """Switch to a new cluster that has replaced ours at the same addresses (rule 4)."""
         directory = NodeDirectory(pool.directory.seeds)
         directory.update_view(view)
         self._replace_pool(pool, ConnectionPool(directory, pool.login))
@@ -818,7 +860,8 @@ class KVStoreClient:
     def _release_connection(self, caller: object, pool: ConnectionPool) -> None:
         """Return the caller's connection to the pool."""
         pool.release(caller)
-        # Check only now: either may have changed before the connection was returned.
+        # Check after the release, not before it. Otherwise another thread could close the client or
+        # replace the pool in between, and this connection would stay open.
         if self._closed or self._pool is not pool:
             pool.close_idle()
 
@@ -832,7 +875,11 @@ def _needs_session(waiting: Iterable[Call]) -> bool:
 
 
 def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[Reply]:
-    """One reply for each call. For a transaction that is the last one, or the first refusal."""
+    """Reduce the node's replies to one for each call.
+
+    A transaction gets several replies. Its call gets the first error among them, or else the reply
+    to EXEC.
+    """
     more = calls[0].more_replies
     if not more:
         return replies
@@ -842,7 +889,8 @@ def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[
         for reply in replies:
             (refusals if isinstance(reply, KVError) else results).append(reply)
     except ConnectionError:
-        if not refusals:  # else a node has closed because of what it refused
+        # If an error arrived first, it explains why the node closed the connection.
+        if not refusals:
             raise
     return refusals[:1] or results[more:]
 
@@ -850,7 +898,10 @@ def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[
 def _next_pipeline_batch(
     waiting: deque[Call], session: SessionHandle | None, caller: object
 ) -> list[Call]:
-    """As many calls as may be sent before replies are read. None if the next ones have closed."""
+    """Take from ``waiting`` as many calls as may be sent before replies are read.
+
+    The result is empty if all remaining calls failed because their session has ended.
+    """
     chunk: list[Call] = []
     size = 0
     first_unanswered = 0
@@ -862,7 +913,8 @@ def _next_pipeline_batch(
             if not call.open:
                 waiting.popleft()
                 continue
-            # Serials ascend in ``waiting``, and the calls without one come last.
+            # The first write has the lowest serial of this caller, because serials ascend in
+            # ``waiting``, and writes that have no serial yet come last.
             first_unanswered = first_unanswered or session.begin(caller, call.serial)
             call.prepare(first_unanswered)
         size += len(call.data)
@@ -903,7 +955,7 @@ def _describe_os_error(error: OSError) -> str:
 
 
 def _milliseconds(ttl_s: float) -> int:
-    """Whole milliseconds, rounded up: a short time to live never becomes 0, which deletes the key."""
+    """Convert a time to live to milliseconds. Round up, because 0 would delete the key."""
     if not math.isfinite(ttl_s):
         raise BadRequestError("A time to live is a number of seconds; persist() takes it away.")
     return math.ceil(ttl_s * 1000)

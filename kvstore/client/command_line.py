@@ -1,7 +1,7 @@
 """The flags of ``kv-client``: its own, and the everyday ones of ``redis-cli``.
 
 Rule 1: flags stand before the command. Whatever follows the command's name is data.
-Rule 2: a flag wins over the environment. Flags that contradict each other, or a URL, are refused.
+Rule 2: a flag overrides the environment. Flags that contradict each other or a URL are refused.
 Rule 3: no message repeats a password.
 """
 
@@ -30,7 +30,9 @@ from kvstore.version import VERSION
 T = TypeVar("T")
 
 DEFAULT_HOST: Final = "127.0.0.1"
-_NOTHING_NAMED: Final = Login(database=-1)  # what URLs add to; they may name database 0
+# The empty login to which a URL's settings are added. Its database is -1, so that a URL that names
+# database 0 can be told from one that names none.
+_NOTHING_NAMED: Final = Login(database=-1)
 # Only these may be abbreviated, so that a new flag never makes an abbreviation ambiguous.
 _ABBREVIATED_FLAGS: Final = ("--help", "--version", "--demo", "--load", "--key-field", "--nodes")
 _MISPLACED_FLAGS: Final = ("--nodes", "--node", "--endpoints", "--endpoint", "--help")
@@ -83,10 +85,12 @@ Exit status:
 def parse_command_line(
     arguments: Sequence[str], demos: Iterable[str]
 ) -> tuple[argparse.Namespace, Sequence[str]]:
-    """The options, and the command that follows them. Invalid arguments exit with status 2.
+    """Return the parsed options, and the command that follows them.
 
-    The options have ``nodes``, the addresses to begin with, their ``login``, and ``node``: the
-    address that -h, -p or -u name, or None. ``has_default_nodes`` is true if nothing names a node.
+    Invalid arguments exit with status 2. Besides the flags, the options have these attributes:
+    ``nodes`` are the seed addresses, and ``login`` is the login for them. ``node`` is the address
+    given with -h, -p or -u, or None. ``has_default_nodes`` is true if neither a flag nor the
+    environment names a node.
     """
     parser = _build_parser(demos)
     flags, command = _split_flags(arguments)
@@ -126,8 +130,8 @@ def _build_parser(demos: Iterable[str]) -> argparse.ArgumentParser:
     _add_action_flags(parser, demos)
     _add_node_flags(parser)
     _add_login_flags(parser)
-    # Scripts for redis-cli have these: follow redirects, and exit with 1 after an error. Both are
-    # always done.
+    # Accept and ignore two flags that scripts for redis-cli use: -c (follow redirects) and -e (exit
+    # with 1 after an error). kv-client always does both.
     parser.add_argument("-c", "-e", action="store_true", help=argparse.SUPPRESS)
     return parser
 
@@ -227,7 +231,10 @@ def _add_login_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
-    """Let argparse show the message of a ValueError. By itself it shows the value instead."""
+    """Wrap ``parse`` so that argparse shows the message of its ValueError.
+
+    By default argparse shows the rejected value instead, which may contain a password.
+    """
 
     def parse_argument(text: str) -> T:
         try:
@@ -255,7 +262,7 @@ def _parse_url(text: str) -> tuple[list[Address], Login]:
     if "://" not in text:
         raise ValueError("expected redis://HOST:PORT or rediss://HOST:PORT")
     parsed = parse_endpoints([text], _NOTHING_NAMED)
-    # Other clients read ?db=3. To ignore it would send commands to the wrong database.
+    # Other clients accept ?db=3. Silently ignoring it would send commands to the wrong database.
     if "?" in text:
         raise ValueError("expected no options after ?. A database is named as in redis://HOST/3")
     return parsed
@@ -265,7 +272,7 @@ def _parse_url(text: str) -> tuple[list[Address], Login]:
 
 
 def _split_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The flags with their values, spelled out for argparse, and the rest."""
+    """Split the arguments into the flags and the command. Abbreviated flags are expanded."""
     flags: list[str] = []
     rest = [*arguments]
     has_certificate = any(argument.partition("=")[0] == "--cert" for argument in arguments)
@@ -284,12 +291,12 @@ def _split_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
             flags += (name, rest.pop(0))
     names = {flag.partition("=")[0] for flag in flags if flag.startswith("-")}
     if "-h" in names and not rest and names <= {"-h", "--help", *_ABBREVIATED_FLAGS}:
-        return ["--help"], []  # what -h has always meant without a command
+        return ["--help"], []  # without a command, -h asks for help and does not name a host
     return flags, rest
 
 
 def _explain_unknown_flag(argument: str) -> str:
-    """The message for a flag that is not here. It leaves out the value, which may be a password."""
+    """Return the error message for an unknown flag, without its value (maybe a password)."""
     flag = argument.partition("=")[0] if argument.startswith("--") else argument[:2]
     if flag == "--password-file":
         return f"there is no {flag}. To log in, set KV_PASSWORD_FILE"
@@ -301,7 +308,10 @@ def _explain_unknown_flag(argument: str) -> str:
 
 
 def _checked_command(command: list[str]) -> list[str]:
-    """The command without a ``--`` before it. Raises ValueError if flags seem to be in it."""
+    """Return the command without a leading ``--``.
+
+    Raises ValueError if the command seems to contain a misplaced flag, or begins with a URL.
+    """
     if command and command[0] == "--":
         command = command[1:]
     elif late := [arg for arg in command if arg.partition("=")[0] in _MISPLACED_FLAGS]:
@@ -316,7 +326,7 @@ def _checked_command(command: list[str]) -> list[str]:
 
 
 def _check_action(options: argparse.Namespace, command: Sequence[str]) -> None:
-    """Raises ValueError unless the flags and the command ask for one thing."""
+    """Raise ValueError if the flags do not fit each other or the command."""
     if command and (options.demo or options.load):
         raise ValueError(f"a command does not go with --demo or --load: {command[0]}")
     if command and options.scan:
@@ -337,7 +347,10 @@ def _check_action(options: argparse.Namespace, command: Sequence[str]) -> None:
 
 
 def _choose_nodes(options: argparse.Namespace) -> tuple[Address | None, list[str], Login]:
-    """The single node that was named, all addresses, and the login in URLs. Raises ValueError."""
+    """Return the node given with -h, -p or -u, all seed addresses, and the URLs' login.
+
+    The node is None without those flags. Raises ValueError.
+    """
     address = Address(options.host or DEFAULT_HOST, options.port or DEFAULT_PORT)
     by_flag = {
         "--endpoints": options.endpoints,
@@ -376,7 +389,7 @@ def _choose_login(options: argparse.Namespace, in_url: Login) -> Login:
     login = Login.from_environment()
     login = replace(
         login,
-        # A URL with a password names its user too: without a name, the default one.
+        # A URL with a password but no user name means the default user, not $KV_USER.
         user=options.user or in_url.user or ("" if in_url.password else login.user),
         password=options.password or in_url.password or login.password,
         database=max(0, in_url.database) if options.database is None else options.database,

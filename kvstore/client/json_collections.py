@@ -4,8 +4,9 @@
     {"set": ["a", "b"]}                 {"sorted_set": {"ann": 1.5, "bob": "inf"}}
     {"stream": {"entries": [{"id": "5-1", "fields": {"name": "Ann"}}], "last_id": "5-1", ...}}
 
-Bytes that are not UTF-8 are written as ``{"base64": "..."}``. An object can't have such names, nor
-one name twice: it is then written as a list of pairs, ``[[name, value], ...]``.
+Bytes that are not UTF-8 are written as ``{"base64": "..."}``. The names in a JSON object must be
+text, and unique. A mapping with a binary or repeated name is therefore written as a list of pairs,
+``[[name, value], ...]``.
 
 ``kvstore/manager/import_export.py`` writes these fields, and ``kvstore/client/jsonl_record_parser.py`` reads them.
 """
@@ -46,13 +47,13 @@ T = TypeVar("T")
 
 COLLECTION_KINDS: Final = ("list", "set", "hash", "sorted_set", "stream")
 FIELD_EXPIRIES_FIELD: Final = "fields_expire_ms"
-_EXACT_INT_MAX: Final = 2**53  # beyond it, a float can't tell neighbours apart
+_EXACT_INT_MAX: Final = 2**53  # above this, a float cannot represent every integer
 
 # ---- Writing -------------------------------------------------------------------------------------
 
 
 def to_json(content: RdbValue) -> dict[str, object]:
-    """The fields that stand for a collection."""
+    """Return the JSON fields that represent a collection in an export."""
     match content:
         case ListValue():
             return {"list": [*map(_bytes_to_json, content)]}
@@ -65,7 +66,8 @@ def to_json(content: RdbValue) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value, _ in content),
-                # An earlier time has passed all the same, but would be read as a mistake.
+                # The loader rejects times before UNIX_MS_MIN as mistakes. Rounding them up is
+                # harmless, because the field has expired either way.
                 FIELD_EXPIRIES_FIELD: _pairs_to_json(
                     (name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms
                 ),
@@ -143,7 +145,10 @@ def _id_to_json(number: int) -> str:
 
 
 def from_json(kind: str, value: object, expiries: object = None) -> RdbValue:
-    """Parse the collection in the field ``kind``, with a hash's expiries. Raises BadRequestError."""
+    """Parse a collection from the JSON field named ``kind``. Raises BadRequestError.
+
+    For a hash, ``expiries`` has the expiry times of its fields.
+    """
     name = kind.replace("_", " ")
     if value in ([], {}) and kind != "stream":
         raise BadRequestError(f"a {name} can't be empty")
@@ -180,7 +185,10 @@ def _read_list(value: object) -> list[object]:
 
 
 def _read_object(value: object, *names: str) -> dict[str, object]:
-    """The members of an object that are not null. It may have only these names, each one once."""
+    """Return the non-null members of a JSON object.
+
+    Raises ValueError for a name that is not in ``names``, or is repeated with a different value.
+    """
     if not isinstance(value, dict):
         raise TypeError(f"{preview(value)} is not in braces")
     for name, member in all_pairs(value):
@@ -199,7 +207,7 @@ def _read_pairs(value: object) -> Iterator[tuple[bytes, object]]:
 
 
 def _read_mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
-    """The pairs of an object or a list, in which no name may have two different values."""
+    """Parse a JSON object or a list of pairs. A repeated name must have the same value."""
     found: dict[bytes, T] = {}
     for name, raw in _read_pairs(value):
         if found.setdefault(name, its_value := read(raw)) != its_value:

@@ -1,8 +1,9 @@
 """Parses one line of a JSONL file into a key with its value, expiry and database.
 
-Rule 1: a known field is applied, or the line is refused with the cause.
-Rule 2: any other field is left out, with a note. That includes names such as ``ttl`` and ``db``, which may
-be the user's own data: their note names the field that would count.
+Rule 1: a known field is never ignored. If it cannot be applied, the line is refused with the
+reason.
+Rule 2: an unknown field is ignored, and the user gets a note. This includes names such as ``ttl``
+and ``db``, which may be the user's own data. Their note suggests the known field that may be meant.
 
 ``kvstore/manager/import_export.py`` writes such lines, and shows their forms.
 """
@@ -25,13 +26,14 @@ from kvstore.protocol.json_values import FloatWithSourceText, text_or_json_bytes
 
 T = TypeVar("T")
 
-# The fields that can hold the value, and the type of Redis that each one stands for.
+# The fields that can hold the value, each with the Redis type that it creates.
 _TYPES: Final[dict[str, str]] = {
     **dict.fromkeys(("value", "text", "base64"), "string"),
     **{kind: kind.replace("sorted_set", "zset") for kind in json_collections.COLLECTION_KINDS},
 }
 _OPTIONS: Final = ("database", "expires_ms", json_collections.FIELD_EXPIRIES_FIELD)
-# Each field by its name in lower case and without separators, so expiresMs is expires_ms.
+# The known fields, keyed by name in lower case and without separators. So expiresMs is accepted for
+# expires_ms.
 _FIELDS: Final = {
     name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)
 }
@@ -46,19 +48,20 @@ _YEAR_10000_MS: Final = 253_402_300_800_000
 
 
 class ParsedLine(NamedTuple):
-    """A key as a line describes it."""
+    """A key with its value, expiry and database, as parsed from one line."""
 
     key: bytes
     content: RdbValue
-    expires_ms: int = 0  # Unix time; 0: never
-    database: int | None = None  # None: the line names none
-    notes: frozenset[str] = frozenset()  # sentences for the user, each shown once for a file
+    expires_ms: int = 0  # Unix time; 0 means that the key never expires
+    database: int | None = None  # None if the line names no database
+    notes: frozenset[str] = frozenset()  # warnings for the user, each shown once per file
 
 
 def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
-    """The key of a line. Raises BadRequestError with the cause.
+    """Parse one line. Raises BadRequestError with the reason if it is invalid.
 
-    With ``key_field`` the line is any object, and is stored whole under the value of that field.
+    With ``key_field``, the line can be any JSON object. It is stored whole, and the value of that
+    field is the key.
     """
     try:
         text = raw.decode("utf-8-sig").strip()
@@ -67,7 +70,7 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
             raise BadRequestError(f"no object with {key_field or 'key and value'}")
         if key_field is None:
             return _parse_object(found, text, now_ms)
-        text_or_json_bytes(found)  # raises ValueError for what is no JSON
+        text_or_json_bytes(found)  # raises ValueError for values that JSON forbids, such as NaN
         keys = {_parse_key(value) for name, value in all_pairs(found) if name == key_field}
         if len(keys) > 1:
             raise BadRequestError(f"{key_field} comes twice, with different values")
@@ -94,7 +97,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
     ) is not None:
         keys.add(binary_key)
     kinds = [kind for kind in _TYPES if kind in fields]
-    # A table has a column for each kind, and all but one are empty.
+    # A file that was exported from a table has a field for every type, and all but one are null.
     kinds = [kind for kind in kinds if kind == "value" or fields[kind] is not None] or kinds
     if not keys or not kinds:
         has = ", ".join(map(preview, [*found][:5])) or "no fields"
@@ -109,7 +112,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         raise BadRequestError(
             f"value is {preview(fields[kind])}, but {filled[0]} is filled: remove one"
         )
-    # Beside "value", such a field is the user's own.
+    # If the line has "value", fields such as "text" or "list" are taken to be the user's own data.
     notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
     _check_type(fields, kind, notes)
     if kind == "value":
@@ -128,12 +131,16 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
 def _extract_known_fields(
     found: dict[str, Any], notes: set[str]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """The values of the fields that have a meaning, and their names in the file, by their usual names."""
+    """Return the values of the known fields, and how the file spells their names.
+
+    Both dicts are keyed by the canonical field name. Each unknown field adds a note to ``notes``.
+    """
     fields: dict[str, Any] = {}
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
         field, resembles = _resolve_field_name(name)
-        # "Value" beside "value" is the user's own.
+        # If a line has both "value" and a variant such as "Value", the variant is the user's own
+        # data.
         if field is None or (field != name and field in found and field not in _OPTIONS):
             hint = f" If it is meant as {resembles}, rename it." if resembles else ""
             notes.add(_ignored_field_note(name) + hint)
@@ -146,7 +153,10 @@ def _extract_known_fields(
 
 @lru_cache(1024)
 def _resolve_field_name(name: str) -> tuple[str | None, str]:
-    """The field that a name stands for. If there is none, a description of the one that it resembles."""
+    """Return the canonical field for a name, and a hint.
+
+    For an unknown name the field is None, and the hint names a similar known field, if any.
+    """
     normalized = _SEPARATORS.sub("", name).lower()
     if normalized in _FIELDS:
         return _FIELDS[normalized], ""
@@ -175,7 +185,7 @@ def _optional_field(fields: dict[str, Any], name: str, parse: Callable[[object],
 
 
 def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
-    """When the key expires, in Unix time; 0: never."""
+    """Return the Unix time in milliseconds at which the key expires, or 0 for never."""
     expires_ms = _optional_field(fields, "expires_ms", lenient_json_parsers.parse_unix_ms) or 0
     if 0 < expires_ms <= now_ms:
         notes.add("Some keys have expired already. They are deleted at once.")
@@ -185,7 +195,7 @@ def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
 
 
 def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
-    """Raises BadRequestError if other fields say that the key has another type than it would get."""
+    """Raise BadRequestError if ``type`` or the field expiries contradict the value's type."""
     if kind != "hash" and not is_blank(fields.get(json_collections.FIELD_EXPIRIES_FIELD)):
         raise BadRequestError(
             f"{json_collections.FIELD_EXPIRIES_FIELD} belongs to a hash, not to {kind}"
@@ -223,7 +233,7 @@ def _parse_key(key: object) -> bytes:
 
 
 def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
-    """The value in a field that an export writes. Raises BadRequestError or ValueError."""
+    """Parse a ``text``, ``base64`` or collection field. Raises BadRequestError or ValueError."""
     value = fields[kind]
     if kind in json_collections.COLLECTION_KINDS:
         return json_collections.from_json(
@@ -239,7 +249,11 @@ def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
 
 
 def _parse_value(value: object, text: str, name: str, notes: set[str]) -> bytes:
-    """The bytes to store. Raises ValueError if not JSON, but accepts NaN: old exports have some."""
+    """Return the bytes to store for the field ``value``.
+
+    Raises ValueError if the value is not valid JSON. NaN is accepted, because old exports contain
+    it.
+    """
     if isinstance(value, dict | list):
         try:
             _FINITE_JSON.encode(value)
@@ -258,7 +272,7 @@ _BLANKS: Final = re.compile(r"\s*")
 
 
 def _raw_json_field_text(document: str, name: str) -> str:
-    """A member of a JSON object as the text spells it. The last one if the name comes twice."""
+    """Return the source text of a JSON object's member. If the name repeats, the last wins."""
     found = ""
     at = document.index("{")
     while document[at] != "}":

@@ -1,7 +1,7 @@
 """Lenient parsers for JSON written by people and other tools: numbers, times, base64.
 
-A value that is clear is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. For any other,
-the functions here raise ValueError with a text that begins with the value.
+Any unambiguous value is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. Otherwise the
+parsers raise ValueError, with a message that begins with the value.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ _NUMBER: Final = re.compile(r"[+-]?(\d{1,400}(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?"
 _MAY_BE_THOUSANDS: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")  # 3.600 is 3600 in many countries
 _INFINITY: Final = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
 _URL_SAFE: Final = str.maketrans("-_", "+/")
-# In 1973. A smaller number is a duration, or a Unix time in seconds.
+# The earliest accepted Unix time in milliseconds, which is in 1973. A smaller number is probably a
+# duration, or a Unix time in seconds.
 UNIX_MS_MIN: Final = 10**11
 _UNIX_S_MIN: Final = 10**9  # in 2001; as a duration it would be 31 years
 
@@ -53,28 +54,29 @@ _DECODER: Final = json.JSONDecoder(parse_float=FloatLiteral, object_pairs_hook=_
 
 
 def parse_line(text: str) -> object:
-    """The JSON of one line, with its floats' spellings and its repeated names. Raises ValueError."""
-    return parse_json(text, _DECODER, depth_max=DEPTH_MAX + 1)  # the value may have the full depth
+    """Parse a line of JSON, keeping repeated names and float spellings. Raises ValueError."""
+    # Allow one more level for the line's own object, which wraps the value.
+    return parse_json(text, _DECODER, depth_max=DEPTH_MAX + 1)
 
 
 def all_pairs(members: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
-    """The names and values of an object, those of a repeated name included."""
+    """Return all (name, value) pairs of a JSON object, including those with repeated names."""
     return members.pairs if isinstance(members, _RepeatedNames) else members.items()
 
 
 def preview(value: object) -> str:
-    """The beginning of a value for a message, as JSON spells it."""
+    """Return the value as JSON, shortened to 40 characters for an error message."""
     text = repr(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)
     return text if len(text) <= 40 else f"{text[:37]}..."
 
 
 def is_blank(value: object) -> bool:
-    """Whether a field has no value: null, or the empty text that an empty cell of a table becomes."""
+    """Whether a field is null or blank text, which is how empty spreadsheet cells export."""
     return value is None or (isinstance(value, str) and not value.strip())
 
 
 def parse_number(value: object) -> Decimal:
-    """The exact value of a number, or of a text that is one."""
+    """Return the exact value of a JSON number, or of a string that contains a number."""
     text = str(value).strip() if isinstance(value, str | int | float) else ""
     if not _NUMBER.fullmatch(text):
         raise ValueError(f"{preview(value)} is not a number")
@@ -82,7 +84,10 @@ def parse_number(value: object) -> Decimal:
 
 
 def parse_whole_number(value: object) -> int:
-    """A whole number that is not negative. In a text, a dot may separate thousands."""
+    """Parse a non-negative integer.
+
+    A string such as "3.000" is refused, because its dot may be a thousands separator.
+    """
     if isinstance(value, str) and _MAY_BE_THOUSANDS.fullmatch(value.strip()):
         raise ValueError(
             f"{preview(value)} is ambiguous: write it without quotes, or without the dot"
@@ -121,7 +126,7 @@ def parse_unix_ms(value: object) -> int:
 
 
 def from_base64(value: object) -> bytes:
-    """The bytes of base64 in either alphabet, with or without line breaks and padding."""
+    """Decode standard or URL-safe base64. Line breaks and missing padding are accepted."""
     if isinstance(value, str):
         text = "".join(value.split()).translate(_URL_SAFE)
         try:

@@ -2,8 +2,8 @@
 
 The loader reads UTF-8 with one JSON object on each line, or a dump of Redis. A file that is
 compressed, is UTF-16, or has its objects in an array or over several lines is converted into a
-temporary file first. The same file always gives the same bytes, so an interrupted load resumes as
-in any other.
+temporary file first. The conversion is deterministic, so an interrupted load can resume at its
+saved offset in the converted file.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ _CHUNK_BYTES: Final = 1024**2
 _BEGINNING_BYTES: Final = 16
 _BACKUP: Final = b"SQLite format 3\0"
 _APPEND_ONLY_FILE: Final = re.compile(rb"\*\d+\r\n\$|#TS:")
-# The module that reads each format, by the first bytes. Some builds of Python lack bz2 or lzma.
+# The decompression module for each magic number. It is imported only when needed, because some
+# builds of Python lack bz2 or lzma.
 _COMPRESSIONS: Final = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "lzma"}
 _ARCHIVES: Final = {b"PK\x03\x04": "a zip file", b"\x28\xb5\x2f\xfd": "compressed by zstd"}
 # A string, or a single character that matters for the structure. Strings can't have line breaks.
@@ -45,7 +46,10 @@ class LoadError(Exception):
 
 @contextmanager
 def open_input(path: Path) -> Iterator[BinaryIO]:
-    """The content of the file as the loader reads it. Raises LoadError or OSError."""
+    """Open the file as UTF-8 JSONL or as an RDB dump, converting it if necessary.
+
+    Raises LoadError or OSError.
+    """
     with ExitStack() as to_close:
         file: BinaryIO = to_close.enter_context(path.open("rb"))
         if not file.seekable():
@@ -65,7 +69,7 @@ def _read_head(file: BinaryIO) -> bytes:
 
 
 def _check_format(path: Path, beginning: bytes) -> None:
-    """Raises LoadError for a file that has to be brought in another way."""
+    """Raise LoadError, with advice, for a known file format that the loader cannot read."""
     if _APPEND_ONLY_FILE.match(beginning) or path.suffix in (".aof", ".manifest"):
         raise LoadError(f"{path} is a log of Redis: {rdb_file_reader.AOF_IMPORT_ADVICE}.")
     if is_redis_conf(path):
@@ -84,7 +88,7 @@ def _check_format(path: Path, beginning: bytes) -> None:
 
 @contextmanager
 def _temporary_file(path: Path) -> Iterator[BinaryIO]:
-    """A temporary file beside ``path``. It stays open after the block, unless that raises an error."""
+    """Create a temporary file beside ``path``. It is closed only if the block raises."""
     with ExitStack() as on_error:
         yield (file := on_error.enter_context(TemporaryFile(dir=path.parent)))
         file.flush()
@@ -111,7 +115,7 @@ def _decompressed(file: BinaryIO, path: Path) -> BinaryIO | None:
 
 
 def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
-    """The text of a file in UTF-16 or UTF-32, as PowerShell writes it, in UTF-8; None for other files."""
+    """Convert a UTF-16 or UTF-32 file, as from PowerShell, to UTF-8. Otherwise return None."""
     encoding = json.detect_encoding(_read_head(file))
     if encoding.startswith("utf-8"):
         return None
@@ -125,7 +129,7 @@ def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
 
 
 def _convert_to_jsonl(file: BinaryIO, path: Path) -> BinaryIO | None:
-    """The objects of an array, or of indented JSON, one on each line; None for other files."""
+    """Convert a JSON array or indented JSON to one object per line. Otherwise return None."""
     if not _read_head(file):
         return None
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
@@ -138,7 +142,9 @@ def _convert_to_jsonl(file: BinaryIO, path: Path) -> BinaryIO | None:
                 for start, end in _object_spans(data):
                     target.write(_LINE_BREAK.sub(b" ", data[start:end]) + b"\n")
         except _StructureError as error:
-            # Lines with a damaged first one are read one by one. An array has no such lines.
+            # The file may be JSONL with a damaged line, so let the loader read it line by line.
+            # That cannot work for a multi-line array, which is recognized by a "[" at the end of a
+            # line.
             if error.array_start is None or _END_OF_LINE.match(data, error.array_start + 1) is None:
                 return None
             line = data[: error.at].count(b"\n") + 1
@@ -160,11 +166,14 @@ class _StructureError(Exception):
 
     def __init__(self, at: int, array_start: int | None) -> None:
         self.at = at
-        self.array_start = array_start  # of the array in which it happened
+        self.array_start = array_start  # offset of the enclosing array, if any
 
 
 def _object_spans(data: mmap) -> Iterator[tuple[int, int]]:
-    """Start and end of each object at the top, or in an array there. Raises _StructureError."""
+    """Yield the start and end of each top-level object, or object in a top-level array.
+
+    Raises _StructureError.
+    """
     at = 0
     array_start: int | None = None
     while (at := _skip_separators(data, at)) < len(data):

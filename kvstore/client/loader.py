@@ -1,8 +1,9 @@
 """Loads a JSONL file or a dump of Redis, and resumes after an interruption.
 
-After each batch the position in the file is saved beside the file, with a digest of all bytes
-before it. So the same call resumes, however the last one ended, and never in another file of the
-same name. Storing a batch twice is harmless.
+After each batch, the loader saves a checkpoint beside the file: the offset, and a digest of all
+bytes before it. The next load of that file resumes there, however the previous one ended. The
+digest keeps it from resuming in a different file with the same name. Storing a batch twice is
+harmless.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024
 REPORT_EVERY_S: Final = 2.0
 ERRORS_SHOWN_MAX: Final = 5
 NOTES_SHOWN_MAX: Final = 20
-LARGE_VALUE_TIMEOUT_S: Final = 600.0  # for as long a value of 64 MiB may take on a slow link
+LARGE_VALUE_TIMEOUT_S: Final = 600.0  # a value of 64 MiB may take this long on a slow link
 
 Printer = Callable[[str], object]
 
@@ -52,8 +53,8 @@ class LoadPosition:
     lines: int = 0
     stored: int = 0
     bad: int = 0
-    digest: str = ""  # of the file up to ``offset``
-    database: int = 0  # of the last key in a dump
+    digest: str = ""  # digest of the file's bytes up to ``offset``
+    database: int = 0  # in an RDB dump, the database that is selected at ``offset``
 
     def save(self, path: Path) -> None:
         """Write the checkpoint. Raises LoadError."""
@@ -69,7 +70,7 @@ class LoadPosition:
 
     @classmethod
     def resume(cls, path: Path, cluster_id: str, report: Printer) -> LoadPosition:
-        """The saved position; the beginning if there is none, or if it is of another cluster."""
+        """Load the checkpoint. Start over if there is none, or if it is for another cluster."""
         try:
             found = cls(**json.loads(path.read_text()))
         except FileNotFoundError:
@@ -83,7 +84,7 @@ class LoadPosition:
 
 
 def database_count(status: Mapping[str, object]) -> int:
-    """How many databases a cluster has, by what STATUS says. Nodes before 0.6.0 do not say it."""
+    """Return the number of databases from a STATUS reply. Nodes before 0.6.0 omit it."""
     return int(str(status.get("databases", DATABASES)))
 
 
@@ -113,7 +114,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         advance = to_close.enter_context(
             _progress_meter(os.fstat(file.fileno()).st_size, position, report)
         )
-        position.save(progress_path)  # if that can't be done, better say so before the first key
+        position.save(progress_path)  # fail before storing any key if this is not writable
         left_out = path.with_name(path.name + ".left-out.jsonl")
         if not position.bad:
             left_out.unlink(missing_ok=True)
@@ -124,7 +125,8 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         lines = _rdb_items(file, position) if is_dump else parsed
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
-            number = there if there < databases else 0  # nothing is stored of the others
+            # A batch for a database that does not exist has no requests, so any client will do.
+            number = there if there < databases else 0
             is_long = len(batch[0].raw) > LOAD_BATCH_BYTES_MAX
             which = number, is_long
             if which not in clients:
@@ -173,9 +175,9 @@ def _translate_rdb_errors(path: Path, position: LoadPosition) -> Iterator[None]:
 def _seek_to_checkpoint(
     file: BinaryIO, path: Path, saved: LoadPosition, report: Printer
 ) -> tuple[LoadPosition, blake2b]:
-    """Go to the saved position if the file is the same up to there; else to the beginning.
+    """Seek to the checkpoint if the file is unchanged up to there, or else to the beginning.
 
-    Returns the position, and the digest of what is before it.
+    Returns the position, and the digest of the bytes before it.
     """
     digest = blake2b(digest_size=16)
     while data := file.read(min(LOAD_BATCH_BYTES_MAX, saved.offset - file.tell())):
@@ -197,12 +199,12 @@ class _LoadItem(NamedTuple):
 
     raw: bytes
     key: bytes = b""
-    requests: Sequence[Request] = ()  # that store it, one after the other
+    requests: Sequence[Request] = ()  # the requests that store the item, to be sent in order
     error_text: str = ""
-    database: int = 0  # in a dump, 0 stands for that of the client
-    notes: frozenset[str] = frozenset()  # sentences that are said once
-    name: str = ""  # for errors; else the line number is used
-    keys: int = 1  # 0: a library of functions, which is no key
+    database: int = 0  # in an RDB dump, database 0 is loaded into the client's database
+    notes: frozenset[str] = frozenset()  # warnings for the user, each shown once
+    name: str = ""  # names the item in errors; if empty, the line number is used
+    keys: int = 1  # how many keys the item counts as: 0 for a function library
 
 
 def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
@@ -236,7 +238,7 @@ def _item_from_record(record: rdb_file_reader.Record, raw: bytes) -> _LoadItem:
 
 
 def _reject_if_database_missing(line: _LoadItem, databases: int) -> _LoadItem:
-    """The item, marked as bad if its database does not exist here."""
+    """Return the item, marked as bad if the cluster does not have its database."""
     if line.database < databases:
         return line
     error_text = f"it is in database {line.database}, and there are {databases} here (--databases)"
@@ -244,7 +246,7 @@ def _reject_if_database_missing(line: _LoadItem, databases: int) -> _LoadItem:
 
 
 def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadItem:
-    """A line of JSON. Its key goes into ``database`` unless it names another one."""
+    """Parse a line of JSONL. Its key goes into ``database`` unless the line names another."""
     if not raw.removeprefix(codecs.BOM_UTF8).strip():
         return _LoadItem(raw, database=database)
     try:
@@ -263,8 +265,9 @@ def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadI
 def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
     """Group the items into batches, in order. No batch has a key twice.
 
-    A failover may reorder the requests of a batch, and the last line of a key must win. Raises
-    RdbError after yielding all items that could be read.
+    A failover may reorder the requests within a batch, and if several lines have the same key, the
+    last one must win. If a dump is damaged, RdbError is raised after all readable items were
+    yielded.
     """
     batch: list[_LoadItem] = []
     keys: set[bytes] = set()
@@ -297,7 +300,10 @@ def _store_batch(
     left_out: Path,
     report: Printer,
 ) -> None:
-    """Store one batch and move ``position`` behind it. If it raises KVError or OSError, nothing moves."""
+    """Store one batch, and advance ``position`` past it.
+
+    If this raises KVError or OSError, ``position`` is unchanged.
+    """
     replies = iter(client.execute_many([line.requests[0] for line in batch if line.requests]))
     stored = 0
     failures: list[tuple[str, str]] = []

@@ -2,14 +2,15 @@
 
 ``docs/LOCKS.md`` says what a lock can promise, and how to use one.
 
-Rule 1: a lock is a key that only its holder's random value can renew or delete. Redis' libraries do
-the same, so their locks and these exclude each other.
-Rule 2: a holder trusts its lock for ``ttl_s`` after it *asked* for the last renewal that was
-granted. The cluster lets the key expire later than that. So the holder knows of the loss before
-anybody else can have the lock, even if no node answers.
-Rule 3: a lock that was lost once stays lost, even if its key turns out to be there still.
-Rule 4: a paused process can't follow rule 2. Only ``Lock.fence``, a fencing token, protects against
-that.
+Rule 1: a lock is a key that holds a random token. Only the holder knows the token, and needs it to
+renew or delete the key. Redis client libraries do the same, so their locks and these exclude each
+other.
+Rule 2: a holder trusts its lock for ``ttl_s`` from the moment it *sent* the last successful
+renewal. The key expires later than that in the cluster. So the holder knows of the loss before
+anybody else can acquire the lock, even if no node answers.
+Rule 3: a lock that was lost once stays lost, even if its key turns out to still exist.
+Rule 4: a process that is paused cannot notice the loss in time. Only ``Lock.fence``, a fencing
+token, protects against that.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ Execute = Callable[..., Reply]  # KVStoreClient.execute
 
 
 class LockTimeoutError(KVError):
-    """Others held the lock for as long as the caller would wait."""
+    """The lock did not become free within the caller's ``wait_s``."""
 
 
 class LockLostError(KVError):
@@ -52,18 +53,19 @@ class Lock:
 
     def __init__(self, execute: Execute, name: str, ttl_ms: int) -> None:
         self.name = name
-        # Higher than that of every earlier holder: the version of the key.
+        # The fencing token, which is higher for each new holder. It is the version of the lock's
+        # key.
         self.fence = 0
         self._execute = execute
         self._ttl_ms = ttl_ms
         self._token = secrets.token_hex(16)
         self._process_id = os.getpid()
-        self._until_ms = 0.0  # by ``steady_ms``
+        self._until_ms = 0.0  # the ``steady_ms`` time until which the lock is certainly held
         self._is_over = False
         self._stop: SimpleQueue[None] = SimpleQueue()
 
     def is_held(self) -> bool:
-        """Whether nobody else can have the lock. Once this is False, it stays so.
+        """Whether this holder certainly still has the lock. Once False, it stays False.
 
         It is False in a forked child: the lock belongs to the process that took it.
         """
@@ -76,7 +78,7 @@ class Lock:
         if not self._set_key("NX"):
             return False
         reply = self._execute("GETS", self.name)
-        # It may be gone already, if somebody deleted it, or if a failover took longer than its time.
+        # The key may be gone already: somebody deleted it, or a failover took longer than its TTL.
         if not isinstance(reply, list) or reply[0] != self._token.encode():
             return False
         self.fence = reply[1]
@@ -143,7 +145,8 @@ def _acquire(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
     give_up_ms = steady_ms() + wait_s * 1000
     pause_s = POLL_INTERVAL_S_MIN
     while not (lock := Lock(execute, name, ttl_ms))._try_acquire():
-        # A read costs less than an attempt, which goes through the log.
+        # Poll with EXISTS, which is cheaper than SET NX because it does not go through the Raft
+        # log.
         while steady_ms() < give_up_ms and execute("EXISTS", name):
             time.sleep(pause_s)
             pause_s = min(POLL_GROWTH * pause_s, POLL_INTERVAL_S)

@@ -7,8 +7,9 @@ users of the machine can read a command line.
 | variable | holds |
 |---|---|
 | ``KV_USER`` | the user's name; without it, ``default`` |
-| ``KV_PASSWORD``, ``KV_PASSWORD_FILE`` | the password, or a file of which the first line is one |
-| ``KV_TLS_CA`` | the authority's certificate: then TLS is spoken |
+|| | ``KV_PASSWORD``, ``KV_PASSWORD_FILE`` | the password, or a file with the password in its first
+line |
+| ``KV_TLS_CA`` | the CA certificate; setting it turns TLS on |
 | ``KV_TLS_CERT``, ``KV_TLS_KEY`` | the client's own certificate, if the cluster asks for one |
 """
 
@@ -49,7 +50,7 @@ class Login:
     password: str = field(default="", repr=False)
     password_file: Path | None = None  # read at each connection, so that a new password is used
     speaks_tls: bool = False
-    authority: Path | None = None  # None: those that the system trusts
+    authority: Path | None = None  # None means the system's trusted CAs
     certificate: Path | None = None
     key: Path | None = None
     database: int = 0  # selected on connect
@@ -71,9 +72,10 @@ class Login:
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
-        """The login of the tools on a node's own host, from the node's settings and files.
+        """Return the login for tools that run on a node's host, built from the node's settings.
 
-        A password can come from the environment instead, for users that ``ACL SETUSER`` has made.
+        If the settings have no password, the user and password come from the environment. That
+        serves users who were created with ``ACL SETUSER``.
         """
         login = cls.from_environment()
         if settings.password_file is not None:
@@ -90,7 +92,7 @@ class Login:
 
     @property
     def words(self) -> list[bytes]:
-        """The AUTH command; none if there is no password. Raises PasswordFileError."""
+        """The arguments of AUTH, or an empty list without a password. Raises PasswordFileError."""
         password = self.password
         if not password and self.password_file is not None:
             password = read_passwords(self.password_file)[0]
@@ -117,12 +119,15 @@ class Login:
         return sock
 
     def _tls_context(self) -> ssl.SSLContext:
-        """Raises TlsFileError."""
+        """Build the client's TLS context. Raises TlsFileError if a file is missing or unusable."""
         try:
-            if self.authority is not None:  # for its error, which names the cause
+            # Load the CA into a throwaway context first, because ``load_authority`` gives a clearer
+            # error.
+            if self.authority is not None:
                 load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)
             context = ssl.create_default_context(cafile=self.authority)
-            # Python 3.13 turned this on. It refuses a CA of plain `openssl req`, which nodes accept.
+            # Python 3.13 enables strict X.509 checks by default. They reject a CA made with a plain
+            # `openssl req`, which the nodes accept.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if self.certificate is not None:
                 load_certificate(context, self.certificate, self.key)
@@ -137,12 +142,15 @@ class Login:
 
 
 def parse_endpoints(given: str | Iterable[str], login: Login) -> tuple[list[Address], Login]:
-    """The addresses of the endpoints, and the login with what their URLs say. Raises ValueError."""
+    """Return the endpoints' addresses, and ``login`` updated with the settings in their URLs.
+
+    Raises ValueError.
+    """
     endpoints = read_endpoints(given)
     for each in endpoints:
         login = replace(
             login,
-            # A URL with a password names its user too: without a name, the default one.
+            # A URL with a password but no user name means the default user, not ``login.user``.
             user=each.user if each.user or each.password else login.user,
             password=each.password or login.password,
             speaks_tls=each.speaks_tls or login.speaks_tls,

@@ -1,6 +1,7 @@
 """Commands about one node, for the prompt and for ``kv-client``: INFO, MONITOR and their like.
 
-The client library sends everything to the primary. Who names a node by -h, -p or -u means that one.
+The client library sends every command to the primary. But a user who names a node with -h, -p or -u
+expects these commands to run on that node.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 
-# Their replies or their effects depend on the node that gets them.
+# Commands whose reply or effect depends on the node that receives them.
 NODE_COMMANDS: Final = frozenset(
     b"BGSAVE CLUSTER CONFIG INFO LASTSAVE LATENCY MEMORY PING ROLE SAVE STATUS TIME".split()
 )
@@ -42,7 +43,8 @@ def execute_at(client: KVStoreClient, node: Address, argv: Argv) -> Reply:
             reply = connection.ask(argv, time.monotonic() + REPLY_TIMEOUT_S)
         except OSError as error:
             raise OutcomeUnknownError(f"The answer was lost: {node}: {error}") from error
-    if isinstance(reply, NotPrimaryError):  # the primary's answer would pass for this node's
+    # Do not follow the redirect, because the user would take the primary's reply for this node's.
+    if isinstance(reply, NotPrimaryError):
         primary = Address(reply.host, reply.port)
         raise BadRequestError(f"{node} does not answer this command. The primary is {primary}")
     if isinstance(reply, KVError):
@@ -51,13 +53,18 @@ def execute_at(client: KVStoreClient, node: Address, argv: Argv) -> Reply:
 
 
 def monitor(client: KVStoreClient, node: Address | None, argv: Argv) -> Iterator[Reply]:
-    """Yield a line for each request that the node gets; None is the primary. Raises KVError."""
+    """Yield a line for each request that ``node`` receives. Raises KVError.
+
+    If ``node`` is None, monitor the primary.
+    """
     with closing(client.open_connection(node)) as connection:
         try:
             connection.send(encode_request(argv), time.monotonic() + REPLY_TIMEOUT_S)
             while True:
                 lines: list[Reply] = []
-                with suppress(TimeoutError):  # no PING as for a subscription: monitors would see it
+                # Do not probe a silent node with PING, as a subscription does, because the PING
+                # would show up in every monitor's output.
+                with suppress(TimeoutError):
                     lines = connection.pushes(REPLY_TIMEOUT_S)
                 for line in lines:
                     if isinstance(line, KVError):

@@ -1,7 +1,8 @@
 """The client library's connection pool, and its view of the cluster's nodes.
 
-No locks, for the reasons in ``kvstore/client/client.py`` (rule 6): each step on shared data is one
-operation of a builtin type.
+This module uses no locks, because they are unsafe with forks and signal handlers (rule 6 in
+``kvstore/client/client.py``). Each step on shared data is one atomic operation of a builtin type. A
+*caller* is a token object that identifies one call of the client while it is in progress.
 """
 
 from __future__ import annotations
@@ -39,9 +40,10 @@ JSONValue = None | bool | int | float | str | Sequence["JSONValue"] | Mapping[st
 
 T = TypeVar("T")
 
-# A live host answers a connection attempt within the first time even from the other side of the
-# earth, and within the second even if one packet is lost. Addresses that are not for this client
-# (behind NAT, in Docker or Kubernetes) often do not answer at all.
+# Connect timeouts. The short one is enough for a live host anywhere on earth. The long one also
+# allows for a lost packet, and is used for a node that has failed before. Both are short because
+# advertised addresses that this client cannot reach (behind NAT, in Docker or Kubernetes) often do
+# not answer at all.
 CONNECT_S_MIN: Final = 0.5
 CONNECT_S_MAX: Final = 1.5
 # A node that did not answer is skipped for this many times as long as the attempt took.
@@ -57,7 +59,7 @@ class NodeConnection:
     """A connection to one node, used by one thread at a time. Unusable after an OSError."""
 
     def __init__(self, address: Address, timeout_s: float, login: Login) -> None:
-        """Raises OSError, or AccessError if the node does not let this client in."""
+        """Connect and log in. Raises OSError, or AccessError if the node refuses the login."""
         self.address = address
         auth = login.words
         self._socket = login.connect(address, timeout_s)
@@ -78,9 +80,10 @@ class NodeConnection:
             raise
 
     def is_usable(self) -> bool:
-        """False if data or EOF arrived while idle: a node that stepped down has closed it.
+        """Check that the idle connection has received neither data nor EOF.
 
-        Without this check, the outcome of the first ``incr`` after a failover would be unknown.
+        A node closes connections when it steps down. Without this check, the first write after a
+        failover would be sent on a closed connection, and its outcome would be unknown.
         """
         self._socket.settimeout(0)
         try:
@@ -142,9 +145,10 @@ class NodeConnection:
         return reply
 
     def begin_transaction(self, deadline: float) -> None:
-        """Send MULTI and wait for its answer: if it is refused, the rest would be done one by one.
+        """Send MULTI and wait for its reply. Raises OSError, or KVError if it is refused.
 
-        Raises OSError, or KVError for a refusal.
+        MULTI is not pipelined, because after a refusal the following commands would run outside a
+        transaction.
         """
         reply = self.ask([b"MULTI"], deadline)
         if isinstance(reply, KVError):
@@ -163,7 +167,7 @@ def _is_too_many_clients(error: KVError) -> bool:
 
 
 def seconds_until(deadline: float) -> float:
-    # Never 0, which would mean "do not wait" to a socket, not "time is up".
+    # Never return 0, because a timeout of 0 would make a socket non-blocking.
     return max(deadline - time.monotonic(), 0.001)
 
 
@@ -180,7 +184,7 @@ class ClusterView(NamedTuple):
 
     @classmethod
     def parse(cls, reply: Reply) -> ClusterView:
-        """From the answer to CLUSTER. Raises ConnectionError."""
+        """Parse the reply to CLUSTER. Raises ConnectionError, or AccessError for a refused login."""
         if type(reply) is AccessError:
             needed = "KV_PASSWORD_FILE to the name of a file that has the password"
             if error_kind(reply) is ErrorKind.TLS_REQUIRED:
@@ -188,7 +192,7 @@ class ClusterView(NamedTuple):
             raise AccessError(f"{str(reply).rstrip('.')}. Set {needed}.")
         if isinstance(reply, AccessError):
             raise reply
-        # Every node knows CLUSTER, and Redis wants a subcommand.
+        # Our nodes accept CLUSTER without a subcommand, while Redis answers it with an error.
         if isinstance(reply, BadRequestError) and not _is_too_many_clients(reply):
             raise ConnectionError(
                 f"no node of KV Store, maybe Redis: it answers {str(reply)!r:.80}"
@@ -205,7 +209,8 @@ class ClusterView(NamedTuple):
             members = {
                 Address(str(member["host"]), int(member["port"])): member["voter"]
                 for member in cast("list[dict[str, str]]", info["members"])
-                # A learner serves the applications on its machine, and a witness serves none.
+                # Skip members that are not meant for this client. A permanent learner serves only
+                # the applications on its own machine, and a witness serves no clients.
                 if not (member.get("stays_learner") or member.get("witness"))
             }
         except (ProtocolError, ValueError, LookupError, TypeError) as error:
@@ -215,20 +220,22 @@ class ClusterView(NamedTuple):
 
 
 class NodeDirectory:
-    """The nodes of one cluster, and which one is probably the primary. Any thread."""
+    """The nodes of one cluster, and which one is probably the primary. Thread-safe."""
 
     def __init__(self, seeds: Sequence[Address]) -> None:
-        self.seeds = tuple(seeds)  # never changed: still tried when later news turns out to be bad
-        self._view: ClusterView | None = None  # the cluster's latest; None: no node was reached yet
-        self._learned_s = -math.inf  # when (monotonic)
-        self._primary: Address | None = None  # a guess: only the node's own answer counts
+        # The addresses that the user gave. They are always kept, in case the learned ones are
+        # wrong.
+        self.seeds = tuple(seeds)
+        self._view: ClusterView | None = None  # the latest view; None until a node has answered
+        self._learned_s = -math.inf  # the monotonic time at which the view was received
+        self._primary: Address | None = None  # only a guess, until that node serves a request
         # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
         self._unreachable: dict[Address, float] = {}
-        self._answer_s: dict[Address, float] = {}  # how long each node's last first answer took
+        self._answer_s: dict[Address, float] = {}  # how long each node's last probe took
         self._round_robin = itertools.count()
 
     def nodes(self) -> list[Address]:
-        """Every address worth trying. First those that were given: they are meant for this client."""
+        """Return all known addresses. The seeds come first, as they were chosen for this client."""
         members = self._view.members if self._view is not None else ()
         return list(dict.fromkeys((*self.seeds, *members)))
 
@@ -243,8 +250,8 @@ class NodeDirectory:
         primary, nodes = self._primary, self.nodes()
         if primary is not None and primary not in self._unreachable:
             return primary
-        # A redirect to a silent address can wait: another node may be the primary, or the same node
-        # under an address that works.
+        # The primary is unknown or did not answer, so try the other nodes first. One of them may be
+        # the new primary, or the same primary under an address that works.
         for node in nodes:
             if node not in self._unreachable and node not in asked:
                 return node
@@ -258,7 +265,8 @@ class NodeDirectory:
         """Adopt a node's view. Raises ConnectionError if it is of another cluster."""
         if not view.cluster_id:
             raise ConnectionError("it has joined no cluster yet")
-        # Two threads may first meet nodes of two clusters. The second to get here sees the first's.
+        # Two threads may make their first contact with nodes of different clusters. The first
+        # thread to get here decides the cluster, and the other one fails the check below.
         if self._view is None:
             self._view = view
         if self._view.cluster_id != view.cluster_id:
@@ -271,12 +279,16 @@ class NodeDirectory:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the view should be refreshed: members come and go while a connection stays."""
+        """Whether the view is due for a refresh. Membership can change while connections last."""
         return time.monotonic() - self._learned_s > VIEW_AGE_S_MAX
 
     def is_replaced_by(self, view: ClusterView) -> bool:
-        """Whether this cluster is gone, and another one is in its place: see rule 4 of the client."""
-        # An old node that was left running still tells the old members, but it has no primary.
+        """Whether ``view`` shows a new cluster that has replaced ours at the same addresses.
+
+        That is the case if the other cluster has a primary, and has members at more than half of
+        our voters' addresses.
+        """
+        # Require a primary, because a leftover node of an earlier cluster lists the same addresses.
         ours = self._view
         if ours is None or ours.cluster_id == view.cluster_id or view.primary is None:
             return False
@@ -290,7 +302,7 @@ class NodeDirectory:
         return CONNECT_S_MAX if self.is_unreachable(address) else CONNECT_S_MIN
 
     def answer_s(self, address: Address) -> float:
-        """How long the node took to describe the cluster when it last did; 0 if it never has."""
+        """Return how long the node took to answer its last CLUSTER probe, or 0 if it never has."""
         return self._answer_s.get(address, 0.0)
 
     def mark_reachable(self, address: Address, waited_s: float = 0.0) -> None:
@@ -303,7 +315,7 @@ class NodeDirectory:
         self.on_failure(address)
 
     def on_served(self, address: Address) -> None:
-        """Send the next request to this node too, whatever address others name."""
+        """Prefer this node for the next request, even if other nodes name another address."""
         self._primary = address
 
     def on_redirect(self, primary: Address) -> None:
@@ -317,8 +329,8 @@ class NodeDirectory:
 class ConnectionPool:
     """The connections of one process to one cluster, and its client session there.
 
-    There is another pool after a fork, and for another cluster. Invariant: a connection is either
-    idle, or in use by one caller, or about to be closed.
+    The client creates a new pool after a fork, and when its cluster is replaced. Invariant: a
+    connection is either idle, or in use by one caller, or about to be closed.
     """
 
     def __init__(self, directory: NodeDirectory, login: Login) -> None:
@@ -326,14 +338,14 @@ class ConnectionPool:
         self.process_id = os.getpid()
         self.directory = directory
         self.session: SessionHandle | None = None
-        # Last used first; at most one a thread.
+        # A stack of idle connections for each node. It grows to at most one connection per thread.
         self._idle: dict[Address, list[NodeConnection]] = {}
-        self._in_use: dict[object, NodeConnection] = {}  # by caller
-        # Avoids a warning, even at exit, if the client is never closed.
+        self._in_use: dict[object, NodeConnection] = {}  # keyed by the caller's token
+        # Avoids a ResourceWarning, even at exit, if the client is never closed.
         weakref.finalize(self, _close_idle, self._idle)
 
     def take_idle(self, caller: object, address: Address) -> NodeConnection | None:
-        """An idle connection, for the caller alone."""
+        """Hand an idle connection to the caller for exclusive use. Return None if there is none."""
         stack = self._idle.get(address, [])
         while stack:
             with suppress(IndexError):  # another thread took the last one
@@ -344,11 +356,12 @@ class ConnectionPool:
         return None
 
     def open(self, caller: object, address: Address, timeout_s: float) -> NodeConnection:
-        """A new connection, for the caller alone. Raises OSError."""
+        """Open a new connection for the caller's exclusive use. Raises OSError."""
         try:
             connection = self._in_use[caller] = NodeConnection(address, timeout_s, self.login)
         except KVError as error:
-            # A node that is starting or has too many clients takes no login, but another one may.
+            # A node that is starting or has too many clients refuses the login. Report that as a
+            # connection error, so that another node is tried.
             if not (error.retryable or _is_too_many_clients(error)):
                 raise
             raise ConnectionError(f"the node refuses to serve: {error}") from error
@@ -375,7 +388,7 @@ class ConnectionPool:
     def release_caller_resources(self, caller: object) -> None:
         """Clean up after the caller's request, however it ended."""
         self.discard(caller)
-        session = self.session  # another thread may forget it now
+        session = self.session  # read once, because another thread may set it to None
         if session is not None:
             session.end(caller)
 
@@ -383,7 +396,7 @@ class ConnectionPool:
         _close_idle(self._idle)
 
     def close_after_fork(self) -> None:
-        """In a forked child: close its copies. The connections stay open for the parent."""
+        """Close a forked child's copies of the sockets. The parent's connections stay open."""
         self.close_idle()
         for caller in self._in_use.copy():
             self.discard(caller)
@@ -400,7 +413,7 @@ def _close_idle(idle: dict[Address, list[NodeConnection]]) -> None:
 
 
 def expect_type(kind: type[T], reply: Reply) -> T:
-    """Return the reply if it has this type. Raises it if it is an error, else ProtocolError."""
+    """Return the reply if it has this type. Otherwise raise it, or a ProtocolError."""
     if not isinstance(reply, kind):
         if isinstance(reply, KVError):
             raise reply

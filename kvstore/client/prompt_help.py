@@ -17,7 +17,7 @@ from kvstore.text import manual_links
 
 HELP_WIDTH: Final = 100
 ENDLESS_COMMANDS: Final = SUBSCRIBE_COMMANDS | {"MONITOR"}
-# The commands that the prompt does itself.
+# The commands that the prompt handles itself, instead of passing them to the client library.
 _LOCAL_COMMANDS: Final = {"QUIT", "AUTH", "SELECT"} | TRANSACTION_COMMANDS | ENDLESS_COMMANDS
 # An example of each everyday command. They make sense when typed in this order.
 EXAMPLES: Final = {
@@ -34,7 +34,10 @@ EXAMPLES: Final = {
 
 
 def help_text(name: str | None, *, on_terminal: bool = False) -> str:
-    """The help on a command, a group or ``ALL``. Without a name, a script gets that on ``ALL``."""
+    """Return the help for a command, a group or ``ALL``.
+
+    Without a name, a terminal gets the everyday commands, and a script gets all commands.
+    """
     if name is None and on_terminal:
         return _list_everyday_commands()
     if name is None or name == "ALL":
@@ -80,9 +83,9 @@ def _list_all_commands(width: int) -> str:
 
 
 def completions() -> dict[str, dict[str, None] | None]:
-    """The words that Tab offers as the first one, and after it as the second."""
+    """Return the Tab completions: each first word, with the words that may follow it."""
     names = [spec.name for spec in _available_commands()]
-    # The first word is looked up as it was typed, so help needs both spellings.
+    # The completer looks up the first word case-sensitively, so HELP needs both spellings.
     return {**dict.fromkeys(names), "HELP": dict.fromkeys(names), "help": dict.fromkeys(names)}
 
 
@@ -100,7 +103,7 @@ def _format_help_entry(spec: CommandSpec) -> str:
 
 
 def unknown_command_hint(name: str) -> str:
-    """What to do instead of a command that is not here."""
+    """Return advice for an unknown command, such as an alternative or the likely spelling."""
     if hint := module_hint(name.encode()):
         text = hint.removeprefix("- ")
         return f"{text[0].upper()}{text[1:]}."

@@ -1,7 +1,7 @@
 """WATCH, MULTI and EXEC at the prompt.
 
-Rule 1: commands are queued here, and sent together at EXEC. So a failover while somebody types loses
-nothing but a WATCH.
+Rule 1: the prompt queues the commands itself, and sends them only at EXEC. So a failover while the
+user types loses nothing, except a WATCH.
 Rule 2: after a failed WATCH, or any error since MULTI, EXEC does nothing. A command that was meant for a
 transaction never runs outside of it, or without its WATCH.
 Rule 3: EXEC is never repeated.
@@ -28,7 +28,7 @@ class PromptTransaction:
     """The transaction that is being typed, if any."""
 
     def __init__(self) -> None:
-        self.queued: list[Argv] | None = None  # None: outside of MULTI
+        self.queued: list[Argv] | None = None  # None outside of MULTI
         self._watching: NodeConnection | None = None
         self._abort_reason = ""
 
@@ -66,7 +66,7 @@ class PromptTransaction:
             self.reset()
 
     def on_refused_line(self, line: str = "") -> None:
-        """Make the next EXEC fail if the line belongs to a transaction, or was to begin its WATCH."""
+        """Make the next EXEC fail if the refused line was inside MULTI, or was a WATCH."""
         if self.queued is not None:
             self._abort_reason = "of previous errors"
         elif line.lstrip().upper().startswith("WATCH"):
@@ -79,7 +79,8 @@ class PromptTransaction:
         self.queued, self._watching, self._abort_reason = None, None, ""
 
     def _watch(self, client: KVStoreClient, argv: Argv) -> Reply:
-        # It stays if anything interrupts this, also Ctrl-C.
+        # Set the abort reason first and restore it on success. Then EXEC fails after any
+        # interruption of this WATCH, including Ctrl-C.
         before, self._abort_reason = self._abort_reason, "WATCH has failed"
         self._watching = self._watching or client.open_connection()
         try:

@@ -60,7 +60,7 @@ from kvstore.settings.address import Address
 from kvstore.text import manual_links
 from raft.util.text_file import strip_bom
 
-WAIT_NOTICE_DELAY_S: Final = 1.0  # after which the prompt says that it still waits
+WAIT_NOTICE_DELAY_S: Final = 1.0  # after this long, the prompt says that it is still waiting
 _NEEDS_CONFIRMATION: Final = frozenset(("FLUSHALL", "FLUSHDB"))
 # Commands whose reply is a flat list of names and values, or a list of such lists.
 _MAP_COMMANDS: Final = (
@@ -83,11 +83,13 @@ def interact(
 ) -> None:
     """Send each line and show its reply, until ``quit`` or the last line. Errors do not stop it.
 
-    Without ``lines``, they are typed at the terminal. ``is_legacy_script`` is for lines that are piped
-    into ``--demo interactive``: a hash is a flat list, and SUBSCRIBE, which would never end, is refused.
-    Commands about one node go to ``node``, or without one to the primary.
+    If ``lines`` is None, they are read from the terminal. ``is_legacy_script`` is for lines that
+    are piped into ``--demo interactive``. In that mode a hash is shown as a flat list, and
+    SUBSCRIBE is refused because it would never end. Node-specific commands such as INFO go to
+    ``node``, or to the primary if it is None.
     """
-    # Scripts get what they have always got.
+    # The commands whose replies are shown as name-value pairs. Piped input gets fewer of them, to
+    # stay compatible with scripts that parse the output.
     paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
     on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
@@ -126,12 +128,12 @@ class _PromptState:
     ) -> None:
         self.client = client
         self.node = node
-        self._node_was_asked = False  # by the last command
+        self._node_was_asked = False  # whether the last command was sent directly to ``node``
         self.transaction = PromptTransaction()
         self._clients_to_close = clients_to_close
 
     def prompt(self) -> str:
-        """As redis-cli shows it: a database other than 0 has its number there, and MULTI has TX."""
+        """Return the prompt as redis-cli shows it, such as ``kv[3](TX)>`` in MULTI on database 3."""
         database = f"[{self.client.database}]" if self.client.database else ""
         return f"kv{database}{'' if self.transaction.queued is None else '(TX)'}> "
 
@@ -217,7 +219,7 @@ def _execute_and_format(
         shown = _red("(cancelled: if this was a write, it may have been done)")
     elapsed_ms = (time.monotonic() - started_s) * 1000
     if session.transaction.queued is not None:
-        return shown  # no node was asked
+        return shown  # the command was only queued locally, so there is no node to show
     return f"{shown}\n  [{escaped(session.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
 
 
@@ -230,7 +232,7 @@ def error_advice(argv: Argv, error: KVError, *, at_prompt: bool = True) -> Itera
     name, kind = argv[0].decode(errors="replace").upper(), error_kind(error)
     if type(error) is AccessError and kind is not ErrorKind.TLS_REQUIRED and at_prompt:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
-    elif kind is ErrorKind.UNKNOWN_COMMAND:  # the error for a MODULE_COMMAND has its hint already
+    elif kind is ErrorKind.UNKNOWN_COMMAND:  # MODULE_COMMAND errors already contain a hint
         yield unknown_command_hint(name)
     elif kind is ErrorKind.WRONG_USAGE and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"
@@ -262,7 +264,6 @@ def _show_notice_if_slow() -> Iterator[None]:
 
 
 def _contains_password(line: str) -> bool:
-    """Whether a line has a password in it."""
     tokens = re.sub("""["']""", "", line).split()
     argv = [token.encode("utf-8", "surrogateescape") for token in tokens]
     return bool(argv) and redact_secrets(argv) != argv
@@ -329,7 +330,8 @@ _SET_OPTIONS: Final = {
 }
 _SET_OPTION: Final = re.compile(rf"({'|'.join(_SET_OPTIONS)})(?:\s+|\Z)", re.IGNORECASE)
 _REST_OF_TOKEN: Final = re.compile(r"\S*\s*")
-_TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)  # with a group if in quotes
+# its groups match only a quoted token
+_TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)
 _JSON: Final = json.JSONDecoder()
 
 
@@ -340,7 +342,7 @@ def parse_line(line: str) -> list[bytes]:
         strip_bom(data)
     except ValueError as error:
         raise BadRequestError(str(error)) from None
-    # With a blank in front, no line is taken for HTTP.
+    # The leading space keeps a line such as "GET / HTTP/1.1" from being taken for an HTTP request.
     argv = split_line(b" " + data, is_typed=True)
     command = unwrap_session(argv) if argv else argv
     if not command or (command[0].upper(), len(command)) not in ((b"SET", 3), (b"CAS", 4)):
@@ -354,9 +356,9 @@ def parse_line(line: str) -> list[bytes]:
 def _split_set_value_and_options(rest: str) -> list[str]:
     """Split the rest of a SET line into the value and its options.
 
-    There are options only if the value is one word, one text in quotes or one JSON value, and
-    nothing but options follows it. Otherwise all of it is the value. Raises BadRequestError for a
-    text of several words whose end could be an option.
+    Options are recognized only if the value is one word, one quoted string or one JSON value, and
+    only options follow it. Otherwise the whole text is the value. Raises BadRequestError if that is
+    ambiguous, because the text has several words and ends like an option.
     """
     text = rest.strip()
     at = _token_end(text, 0)
@@ -398,7 +400,7 @@ def _typo_error(why: str, text: str) -> BadRequestError:
 
 
 def _token_end(text: str, at: int) -> int:
-    """The start of the token after the word, quoted text or JSON value at ``at``."""
+    """Skip the word, quoted string or JSON value at ``at``. Return the next token's start."""
     if (token := _TOKEN.match(text, at)) and token.lastindex:
         at = token.end()
     else:
@@ -418,7 +420,11 @@ def _ambiguous_option_error(text: str, tail: str) -> BadRequestError:
 
 
 def _value_to_store(value: str) -> bytes:
-    """The text to store for a typed value; text in double quotes as ``KVStoreClient.set`` stores it."""
+    """Return the bytes to store for a value that was typed at the prompt.
+
+    Text in double quotes is encoded as ``KVStoreClient.set`` encodes a string. Anything else is
+    stored verbatim, without its single quotes.
+    """
     token = value.strip()
     data = token.encode("utf-8", "surrogateescape")
     if not ((quoted := PROMPT_ARG.fullmatch(data)) and quoted.lastindex):
@@ -434,7 +440,7 @@ def _value_to_store(value: str) -> bytes:
 
 # ---- Showing a reply -----------------------------------------------------------------------------
 
-# Blanks outside of strings. The group keeps the strings.
+# Matches whitespace outside of JSON strings. Strings are captured, so a substitution can keep them.
 _BLANKS_IN_JSON: Final = re.compile(r'("(?:[^"\\]|\\.)*")|\s+')
 _LISTS_KEYS: Final = frozenset((b"KEYS", b"SCAN", b"RANDOMKEY"))
 
@@ -446,7 +452,7 @@ def format_reply_to(
     *,
     on_terminal: bool = False,
 ) -> str:
-    """The reply to this command for a person."""
+    """Format the reply to ``argv`` for display."""
     if on_terminal and argv[0].upper() == b"STATUS" and isinstance(reply, bytes):
         status = json_or_text(reply)
         if isinstance(status, dict):  # within MULTI, the reply is QUEUED
@@ -455,7 +461,7 @@ def format_reply_to(
 
 
 def format_key(key: bytes) -> str:
-    """A key's name on one line, as the reply to KEYS has it."""
+    """Format a key's name on one line, as it is shown in the reply to KEYS."""
     return _format_item(_mark_reply_as_key_names(key))
 
 
@@ -471,7 +477,11 @@ def format_push(push: Reply) -> str:
 
 
 def _annotate_reply(argv: Argv, reply: Reply, paired: Collection[bytes] = _MAP_COMMANDS) -> Reply:
-    """The reply with what only its command tells: that it lists keys, or names and values."""
+    """Prepare a reply for display, based on the command that produced it.
+
+    A flat list of names and values becomes a map. Key names are marked so that they are shown as
+    text.
+    """
     name = argv[0].upper()
     if name in paired or b" ".join(argv[:2]).upper() in paired:
         return _as_map(reply)
@@ -488,7 +498,7 @@ def _as_map(reply: Reply) -> Reply:
 
 
 def _mark_reply_as_key_names(reply: Reply) -> Reply:
-    """A reply of keys, so that ``format_reply`` keeps the quotes of a key that looks like JSON."""
+    """Encode key names so that ``format_reply`` shows them as text, even if they look like JSON."""
     if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
         return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
     return [*map(_mark_reply_as_key_names, reply)] if isinstance(reply, list) else reply
@@ -508,7 +518,7 @@ def format_reply(reply: Reply) -> str:
         case DeduplicatedReply():
             return format_reply(reply.reply)
         case EncodedReply() | LazyReply() | ChunkedList():
-            return repr(reply)  # servers alone have these
+            return repr(reply)  # these types occur only inside a server
         case dict():
             return "\n".join(_format_field(key, value) for key, value in reply.items())
         case _:
@@ -529,7 +539,10 @@ def _format_field(name: bytes, value: Reply) -> str:
 
 
 def _format_item(reply: Reply) -> str:
-    """An element of a list or a map. Text stays on one line, so that it can't pass for more elements."""
+    """Format an element of a list or a map.
+
+    Text is kept on one line, so that its line breaks cannot be mistaken for further elements.
+    """
     if isinstance(reply, bytes) and isinstance(text := json_or_text(reply), str):
         return json.dumps(text, ensure_ascii=False)
     return format_reply(reply)

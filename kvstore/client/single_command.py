@@ -25,7 +25,7 @@ EXIT_FAILED: Final = 1
 EXIT_NIL: Final = 3
 EXIT_OUTCOME_UNKNOWN: Final = 4
 SCAN_COUNT_DEFAULT: Final = 1000  # with redis-cli's 10, nearly all time would go into round trips
-# Commands that have no effect alone, and what to do instead.
+# Commands that would have no effect as the only command of a run, each with advice for the user.
 NEED_PROMPT: Final = {
     **dict.fromkeys(TRANSACTION_COMMANDS, "type a transaction at the prompt, or pipe its lines in"),
     "AUTH": "set KV_PASSWORD_FILE, and KV_USER if needed",
@@ -36,7 +36,7 @@ NEED_PROMPT: Final = {
 def run_command(client: KVStoreClient, argv: Argv, node: Address | None, *, is_raw: bool) -> int:
     """Send the command and print its reply; returns the exit status.
 
-    A command about one node goes to ``node``, or without one to the primary.
+    A node-specific command such as INFO goes to ``node``, or to the primary if it is None.
     """
     name = argv[0].decode(errors="replace").upper()
     try:
@@ -66,7 +66,7 @@ def run_command(client: KVStoreClient, argv: Argv, node: Address | None, *, is_r
 def scan_keys(
     client: KVStoreClient, pattern: str | None, count: int | None, *, is_raw: bool
 ) -> None:
-    """Print the keys as they are found, until all are listed or nobody reads. Raises KVError."""
+    """Print the keys as SCAN finds them, until it ends or the pipe closes. Raises KVError."""
     match = () if pattern is None else ("MATCH", os.fsencode(pattern))
     cursor = b"0"
     while True:
@@ -79,7 +79,7 @@ def scan_keys(
 
 
 def _show(reply: Reply, formatted: str | None) -> bool:
-    """Print the formatted reply, or else its raw lines. False if nobody reads them any more."""
+    """Print ``formatted``, or the raw reply if it is None. Return False if the pipe is closed."""
     try:
         if formatted is not None:
             print_text(formatted)
@@ -87,7 +87,8 @@ def _show(reply: Reply, formatted: str | None) -> bool:
             sys.stdout.buffer.writelines(line + b"\n" for line in _raw_lines(reply))
             sys.stdout.buffer.flush()
     except BrokenPipeError:
-        # Otherwise Python would report the same error at exit.
+        # Redirect stdout to /dev/null, or Python would hit the broken pipe again when it flushes at
+        # exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return False
     return True

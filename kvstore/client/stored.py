@@ -43,14 +43,14 @@ def _decode_name(name: Reply) -> str:
 
 
 def _encode_member(member: Member) -> bytes:
-    """Raises TypeError for what could not be read back into a set."""
+    """Encode a set member. Raises TypeError for lists and dicts, which are not hashable."""
     if not isinstance(member, Member):
         raise TypeError(f"a member is text, a number, a truth value or None, not {member!r:.80}")
     return text_or_json_bytes(member)
 
 
 class StoredHash(MutableMapping[str, JSONValue]):
-    """The fields of a key, as a dict. ``copy`` reads all of them in one request."""
+    """A Redis hash, viewed as a dict. ``copy`` reads all fields in one request."""
 
     def __init__(self, execute: Execute, key: str) -> None:
         self._execute = execute
@@ -112,7 +112,7 @@ class StoredHash(MutableMapping[str, JSONValue]):
         return self[field]
 
     def increment(self, field: str, by: int = 1) -> int:
-        """Add to a whole number, or to 0 if there is no such field; returns the sum."""
+        """Add ``by`` to an integer field, and return the sum. A missing field counts as 0."""
         return expect_type(int, self._execute("HINCRBY", self._key, field, by))
 
     def clear(self) -> None:
@@ -123,7 +123,7 @@ class StoredHash(MutableMapping[str, JSONValue]):
 
 
 class StoredList(Sequence[JSONValue]):
-    """The elements of a key, as a list that is fast at both ends: a queue, too."""
+    """A Redis list, viewed as a sequence. Both ends are fast, so it also serves as a queue."""
 
     def __init__(self, execute: Execute, key: str) -> None:
         self._execute = execute
@@ -206,7 +206,7 @@ class StoredList(Sequence[JSONValue]):
 
 
 class StoredSet(MutableSet[Member]):
-    """The members of a key, as a set. ``set(members)`` takes an atomic copy."""
+    """A Redis set, viewed as a Python set. ``set(members)`` takes an atomic copy."""
 
     def __init__(self, execute: Execute, key: str) -> None:
         self._execute = execute
@@ -214,7 +214,7 @@ class StoredSet(MutableSet[Member]):
 
     @classmethod
     def _from_iterable(cls, members: Iterable[Member]) -> set[Member]:  # type: ignore[override]
-        return set(members)  # what & | - ^ give
+        return set(members)  # the operators & | - ^ return an ordinary local set
 
     def __contains__(self, member: object) -> bool:
         stored = text_or_json_bytes(cast("Member", member))

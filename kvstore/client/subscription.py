@@ -15,7 +15,8 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_request
 
 SUBSCRIBE_COMMANDS: Final = frozenset(("SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"))
-# After so much silence the node gets a PING, and after as much again it counts as lost.
+# After this much silence, the client sends a PING. If that gets no reply within the same time, the
+# connection counts as lost.
 IDLE_S: Final = 3.0
 
 

@@ -20,10 +20,10 @@ from typing import IO, TYPE_CHECKING, Final, NoReturn, TextIO, cast
 if TYPE_CHECKING:
     from rich.console import Console
 
-# A closed file raises the second one.
+# The errors of a failed write. Writing to a closed file raises ValueError.
 _FAILURES = OSError, ValueError
-# C0 without the line feed, DEL and C1; Unicode's bidirectional controls and line separators; and the
-# surrogates that stand for bytes that are not UTF-8.
+# The characters to escape: the C0 controls except line feed, DEL, the C1 controls, Unicode's
+# bidirectional controls and line separators, and the surrogates that stand for non-UTF-8 bytes.
 _CONTROL: Final = re.compile(
     r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
@@ -55,7 +55,7 @@ def print_error(text: str) -> None:
 
 def _print(text: str, stream: TextIO | None) -> None:
     if stream is not None:
-        encoding = stream.encoding or "utf-8"  # it may lack some characters
+        encoding = stream.encoding or "utf-8"  # the encoding may lack some characters
         stream.write(escaped(text).encode(encoding, "backslashreplace").decode(encoding) + "\n")
         stream.flush()
 
@@ -66,7 +66,7 @@ def without_passwords(text: str) -> str:
 
 
 class ArgumentParser(argparse.ArgumentParser):
-    """An argument parser that escapes the arguments that its errors repeat, and hides passwords."""
+    """An argument parser whose error messages escape control characters and hide passwords."""
 
     def error(self, message: str) -> NoReturn:
         super().error(escaped(without_passwords(message)))

@@ -22,14 +22,14 @@ from kvstore.errors import TooLargeError
 Request = Sequence[bytes | str | int]
 
 _CHUNK_BYTES: Final = DUMP_BYTES_MAX // 2
-_ELEMENT_BYTES: Final = 16  # beside its text: lengths, and a score
+_ELEMENT_BYTES: Final = 16  # estimated overhead of an element, for its lengths and score
 
 
 def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[Request]:
-    """The requests that replace a key. Each must be answered before the next is sent.
+    """Return the requests that replace a key. Each must be answered before the next is sent.
 
-    There are more than one only for a collection that is larger than RESTORE takes. ``expires_ms``
-    is Unix time; 0: the key does not expire. Raises TooLargeError.
+    Only a collection that is too large for one RESTORE needs several requests. ``expires_ms`` is
+    Unix time, or 0 if the key does not expire. Raises TooLargeError.
     """
     if isinstance(content, bytes):
         return [("SET", key, content, *(("PXAT", expires_ms) if expires_ms else ()))]
@@ -46,13 +46,17 @@ def split_restore_payload(
         first, requests = _stream_in_chunks(key, content)
     else:
         first, *others = [*_split_into_chunks(content)] or [content]
-        if others:  # in sorted order each chunk is appended, which is faster
+        # Split again in sorted order. Then each chunk goes to the end of the collection, which is
+        # faster.
+        if others:
             first, *others = _split_into_chunks(canonical_form(content))
         requests = [_request_to_add(key, chunk) for chunk in others]
     data = encode_dump(first)
     if len(data) > DUMP_BYTES_MAX:
         raise TooLargeError(f"it takes more than {DUMP_BYTES_MAX} bytes")
-    if requests and expires_ms:  # it may have expired meanwhile, and been recreated without a TTL
+    # Set the expiry again at the end. The key may expire between two chunks, and the next chunk
+    # would recreate it without a TTL.
+    if requests and expires_ms:
         requests.append(("PEXPIREAT", key, expires_ms))
     return data, requests
 
@@ -101,7 +105,7 @@ while at <= #ARGV do
   at = at + 1 + count
 end
 """
-_SCRIPT_BYTES: Final = 256 * 1024  # so that other clients need not wait for long
+_SCRIPT_BYTES: Final = 256 * 1024  # keeps each script short, because it delays other clients
 
 
 def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, list[Request]]:

@@ -36,8 +36,8 @@ class Change(NamedTuple):
     """A key's new value after a write, or its deletion."""
 
     key: str
-    # As ``get`` gives it. None if the key was deleted, and for a collection, or more than 1 MiB: read
-    # those if you need them.
+    # The new value, as ``get`` would return it. It is None if the key was deleted. It is also None
+    # for a collection and for a value over 1 MiB, so read such a key yourself if you need it.
     value: JSONValue
     version: int
     type: str  # "string", "hash", "list", "set", "zset" or "stream"; "none" if the key was deleted
@@ -51,7 +51,7 @@ class Change(NamedTuple):
 class Changes(Iterator[Change]):
     """An iterator over changes, which waits for the next one. Another thread may close it.
 
-    After a NoPrimaryError it can go on: the next call tries again.
+    The iterator stays usable after a NoPrimaryError: the next call tries to connect again.
     """
 
     def __init__(
@@ -62,15 +62,19 @@ class Changes(Iterator[Change]):
         since: int | None,
         timeout_s: float,
     ) -> None:
-        """``connect`` gets an address and a deadline. Raises what a request may raise."""
+        """Connect to a node and start watching. Raises KVError if that fails.
+
+        ``connect`` is called with an address and a deadline.
+        """
         self._nodes, self._connect = nodes, connect
-        # Behind another pattern, the word SINCE would be the option.
+        # Escape a pattern that is spelled SINCE, or FOLLOW would take it for its SINCE option.
         self._patterns = [b"\\" + each if each.upper() == b"SINCE" else each for each in patterns]
         self._timeout_s = timeout_s
         self._received_revision = since  # everything up to this revision has arrived
         self._is_closed = False
         self._process_id = os.getpid()
-        # Changes that have arrived. With the last one of a write comes its revision.
+        # Changes that were received but not yet returned. The last change of each write is paired
+        # with the write's revision, and the others with None.
         self._arrived: deque[tuple[Change, int | None]] = deque()
         self._incomplete: list[Change] = []  # held back until the rest of the write arrives
         self._connection: NodeConnection | None = None
@@ -91,7 +95,8 @@ class Changes(Iterator[Change]):
     def close(self) -> None:
         """End the iteration, also for a thread that waits for the next change."""
         self._is_closed = True
-        if (connection := self._connection) is not None:  # its own thread may drop it just now
+        # Read the attribute once, because the iterating thread may set it to None.
+        if (connection := self._connection) is not None:
             connection.shutdown()
 
     def __next__(self) -> Change:
@@ -106,7 +111,7 @@ class Changes(Iterator[Change]):
         return change
 
     def _receive(self) -> None:
-        if self._process_id != os.getpid():  # after a fork the connection is that of the parent
+        if self._process_id != os.getpid():  # after a fork, the connection belongs to the parent
             self._process_id = os.getpid()
             self._disconnect()
         if self._connection is None:
@@ -143,7 +148,7 @@ class Changes(Iterator[Change]):
         self._connection = None
 
     def _reconnect(self) -> None:
-        """Resume on any node that has all missing changes. Raises what a request may raise."""
+        """Resume on any node that has all missing changes. Raises KVError if none does in time."""
         deadline = time.monotonic() + self._timeout_s
         refusals: dict[Address, KVError] = {}  # permanent errors
         transient_errors: dict[Address, str] = {}
@@ -190,7 +195,7 @@ class Changes(Iterator[Change]):
         self._connection = connection
         # Avoids a warning if the caller never closes the watch.
         self._close_connection = weakref.finalize(self, connection.close)
-        if self._is_closed:  # ``close`` may not have seen it
+        if self._is_closed:  # ``close`` may have run before ``_connection`` was set
             connection.shutdown()
 
 
