@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-TIMER_ERROR_S: Final = 0.002  # by which a timeout may end early
+TIMER_ERROR_S: Final = 0.002  # a timeout may fire this much too early
 _LATE_FACTOR: Final = 1.25
 _OWN_WORK_S: Final = 0.1
 
@@ -27,10 +27,10 @@ def now_ns() -> int:
 
 
 def longest_wait_s(timeout_s: float) -> float:
-    """How long a wait with this timeout may take in a process that gets to run."""
+    """Return the longest that a wait with this timeout can take, unless the process pauses."""
     return timeout_s * _LATE_FACTOR + _OWN_WORK_S
 
 
 def ran_late(began_s: float, timeout_s: float) -> bool:
-    """Whether a wait has ended so late that this process can't have run all the time."""
+    """Whether a wait overran its timeout so far that this process must have been paused."""
     return now_s() - began_s > longest_wait_s(timeout_s)

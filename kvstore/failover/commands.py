@@ -14,7 +14,7 @@ def parse_names(text: str) -> frozenset[bytes]:
     return frozenset(text.encode().split())
 
 
-# Commands that change the connection: see ``connection_state.py``.
+# Commands that change the connection's state, which ``connection_state.py`` records.
 STATEFUL: Final = parse_names(
     "AUTH HELLO SELECT CLIENT READONLY READWRITE RESET WATCH UNWATCH MULTI EXEC DISCARD"
 )
@@ -34,16 +34,17 @@ KEY_READS: Final = parse_names(
     GEODIST GEOHASH GEOPOS GEOSEARCH XINFO XLEN XPENDING XRANGE XREAD XREVRANGE
     """
 )
-# Commands that never write, so they need no batch header and are simply sent again. A command that
-# is missing here is still safe: it only costs a header.
+# Commands that never write, so they need no batch header and can simply be sent again. Leaving a
+# read-only command out of this set is safe: it only costs a header.
 REPEATABLE: Final = (
     (STATEFUL - {b"EXEC"}) | STREAMING | KEY_READS | parse_names("PING ECHO INFO TIME")
 )
 # Commands that change no key.
 NON_WRITING: Final = REPEATABLE | parse_names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
-# They see none either, so their order with an abandoned write does not matter.
+# Commands that neither read nor write keys. They need not wait until the write of a closed
+# connection is fenced.
 KEYLESS: Final = NON_WRITING - KEY_READS
-# Commands with an effect that no session covers: ONCE RESUME may execute them a second time.
+# Commands whose effect the session does not deduplicate, so ONCE RESUME may execute them twice.
 _UNPROTECTED: Final = parse_names(
     """
     PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
@@ -51,15 +52,19 @@ _UNPROTECTED: Final = parse_names(
     """
 )
 _UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")  # of CLIENT and SCRIPT
-# The cluster requeues the element of these unless the client acknowledges it.
+# The cluster puts the element that these commands pop back, unless the client acknowledges it.
 BLOCKING_POPS: Final = parse_names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = parse_names("XREAD XREADGROUP")
 BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | parse_names("WAIT WAITAOF")
-_TIMEOUT_S_MAX: Final = 1e9  # a longer one may be out of range
+_TIMEOUT_S_MAX: Final = 1e9  # a longer timeout is left as it is, since it may be out of range
 
 
 def is_unrepeatable_admin_command(request: Request) -> bool:
-    """Whether no session covers the command, and a second execution would give a wrong reply."""
+    """Whether this ACL or FUNCTION command would give a wrong reply if it ran twice.
+
+    The session does not deduplicate these commands. A second FUNCTION DELETE, for example, would
+    report that the library does not exist.
+    """
     name, data = request
     if name not in (b"FUNCTION", b"ACL"):
         return False
@@ -69,7 +74,7 @@ def is_unrepeatable_admin_command(request: Request) -> bool:
 
 
 def is_harmed_by_a_move(request: Request) -> bool:
-    """Whether a request in flight may take effect twice, or skip entries, if it is resumed."""
+    """Whether resuming this request on another node could repeat it, or skip stream entries."""
     name, data = request
     if name in (b"CLIENT", b"SCRIPT"):
         return first_argument(data) in _UNPROTECTED_SUBCOMMANDS
@@ -77,19 +82,19 @@ def is_harmed_by_a_move(request: Request) -> bool:
 
 
 def may_block(request: Request) -> bool:
-    """Whether a healthy node may leave the request unanswered for long, outside MULTI."""
+    """Whether a healthy node may take long to answer this request, if it is outside MULTI."""
     name, data = request
     return name in BLOCKING and (name not in _STREAM_READS or b"\nBLOCK\r" in data.upper())
 
 
 def with_rest_of_timeout(request: Request, waited_s: float) -> bytes:
-    """A blocking request whose timeout is shorter by the time that it has waited already."""
+    """Return a blocking request with its timeout reduced by the time it has already waited."""
     name, data = request
     arguments = unpack(data)
     try:
         at, units_per_s = _timeout_position(name, arguments)
         timeout_s = float(arguments[at]) / units_per_s
-    except (ValueError, IndexError):  # the node says what is wrong with it
+    except (ValueError, IndexError):  # malformed: let the node report the error
         return data
     if not 0 < timeout_s < _TIMEOUT_S_MAX:
         return data
@@ -117,7 +122,7 @@ def pack(*arguments: bytes) -> bytes:
     return b"*%d\r\n%b" % (len(arguments), b"".join(bulks))
 
 
-READ: Final = pack(b"EXISTS", b"")  # any node that can serve answers it
+READ: Final = pack(b"EXISTS", b"")  # a cheap read that tests whether a node can serve
 
 
 def unpack(request: bytes) -> list[bytes]:
@@ -126,12 +131,15 @@ def unpack(request: bytes) -> list[bytes]:
 
 
 def first_argument(request: bytes) -> bytes:
-    """A request's script, SHA-1 or subcommand, in lower case; empty if it has no argument."""
+    """Return the first argument, such as a subcommand or SHA-1, in lower case, or else b""."""
     return b"".join(parse_request(request, 0, 2)[0][1:]).lower()
 
 
 def parse_request(data: bytes, start: int, count_max: int = sys.maxsize) -> tuple[list[bytes], int]:
-    """The first arguments of the request at ``start``, and where they end. Raises ValueError."""
+    """Parse up to ``count_max`` arguments of the request at ``start``.
+
+    Returns the arguments and the offset after them. Raises ValueError.
+    """
     count, position = _parse_length(data, start, b"*")
     arguments = []
     for _ in range(min(count, count_max)):

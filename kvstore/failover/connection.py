@@ -1,9 +1,10 @@
 """``FailoverConnection``: finds a node, restores the connection's state there, and resumes its batch.
 
 Rule 1: only this class sends a write again, and only with ONCE RESUME.
-Rule 2: no request goes to a node before its cluster's id is checked.
-Rule 3: one node's refusal is not final: it may lag, or only its certificate be wrong.
-Rule 4: a connection that breaks says nothing about its node, so it tries the same one again.
+Rule 2: no request of the caller goes to a node before the node's cluster id is checked.
+Rule 3: a refusal by one node is not final, because that node may lag behind, or be the only one
+with a wrong certificate.
+Rule 4: a broken connection does not show that its node has failed, so the same node is tried again.
 """
 
 from __future__ import annotations
@@ -36,18 +37,18 @@ from kvstore.failover.silence import Silence
 from kvstore.failover.tickets import ticket_request
 
 _ID: Final = pack(b"ONCE", b"ID")
-_QUEUE_CHECK_S: Final = 1.0  # how often a connection that waits for its turn may give up
+_QUEUE_CHECK_S: Final = 1.0  # how often a queued handshake checks whether to give up
 _ANSWER_POLL_S: Final = 0.005
 
 
 class FailoverConnection(Link):
     """A connection to whichever node of a cluster works."""
 
-    _is_blocking: ClassVar[bool] = False  # whether the driver's I/O is
-    _turn: Turn | None = None  # during the handshake
+    _is_blocking: ClassVar[bool] = False  # whether the driver uses blocking I/O
+    _turn: Turn | None = None  # its entry in the handshake queue, while it connects
 
     def _check_batch_goes_on(self, error_reply: str) -> None:
-        """Raise a LinkError if the node ends the batch, and the connection, with this error reply."""
+        """Raise a LinkError if this error reply ends the batch and the connection."""
         if is_interrupted_batch(error_reply):
             if self._session.is_streaming:
                 self._session.ticket_request = ticket_request(error_reply)
@@ -59,24 +60,26 @@ class FailoverConnection(Link):
     # ---- Searching for a node ----
 
     def _begin_outage(self) -> Outage:
-        """The current outage, or else a new one."""
+        """Return the record of the current outage, and create it if there is none."""
         outage = self._outage = self._outage or Outage(self._cluster)
         return outage
 
     def _add_failure(self, failure: LinkError) -> None:
-        """Count a failure for this connection's search, and tell the detector what was seen."""
+        """Record a failure in this connection's outage, and report it to the node's detector."""
         outage, detector = self._begin_outage(), self._node.detector
         is_refusal = self._turn is not None and not isinstance(
             failure, SilenceError | DeadConnectionError | VerdictError
         )
         outage.add(self._node, failure, is_refusal=is_refusal)
         if isinstance(failure, VerdictError) and self._own_address is not self._node:
-            self._own_address.detector.on_refusal()  # the same node, without the balancer
+            # The node was reached through a load balancer. Avoid its direct address too.
+            self._own_address.detector.on_refusal()
         if isinstance(failure, SilenceError):
             detector.on_timeout(self._io_prober(), self._heard_s)
-        elif is_refusal and not isinstance(failure, ReplyError):  # which is about this connection
+        # a ReplyError concerns only this connection
+        elif is_refusal and not isinstance(failure, ReplyError):
             self._on_refusal(failure)
-        elif isinstance(failure, NotServingError):  # perhaps only its primary has changed
+        elif isinstance(failure, NotServingError):  # ask first, as it may only have a new primary
             outage.question = Silence(
                 now_s(), self._options.silence_s, needs_majority=True, is_urgent=True
             )
@@ -88,9 +91,10 @@ class FailoverConnection(Link):
     async def _find_node(
         self, deadline: Deadline, check_open: Callable[[], None] = lambda: None
     ) -> None:
-        """Try the nodes in turn until one takes over. ``check_open`` may raise after each.
+        """Try the nodes until one takes over the connection.
 
-        Raises GaveUpError, UnresumableError, DeadlineError, or the LinkError that is final.
+        ``check_open`` is called after each attempt, and may raise to end the search. Raises
+        GaveUpError, UnresumableError, DeadlineError, or a LinkError that no retry can cure.
         """
         outage = self._begin_outage()
         while not await self._try_node(outage, deadline.for_step()):
@@ -98,7 +102,8 @@ class FailoverConnection(Link):
             self._check_gives_up(outage)
             deadline.check()
         check_open()
-        if not (self._session.awaits_reply or self._session.is_streaming):  # else a reply ends it
+        # If a reply is due, the outage lasts until it arrives, because the new node may yet fail.
+        if not (self._session.awaits_reply or self._session.is_streaming):
             self._outage = None
 
     async def _try_node(self, outage: Outage, deadline: Deadline) -> bool:
@@ -108,7 +113,8 @@ class FailoverConnection(Link):
                 self._check_gives_up(outage)
             await self._io_sleep(self._begin_wait(deadline.limit(outage.pause_s)))
             for node in self._cluster.nodes:
-                if node.detector.is_silent:  # the search leaves it out until it is heard
+                # The search skips a silent node until it is heard again, so have it probed.
+                if node.detector.is_silent:
                     node.detector.ask(self._io_prober())
         try:
             await self._await_turn(outage, deadline)
@@ -144,7 +150,7 @@ class FailoverConnection(Link):
             turn.queue.leave(turn)
 
     async def _await_answer(self, outage: Outage, deadline: Deadline) -> None:
-        """Let the detector say whether the node that has interrupted a batch can serve."""
+        """After a node has interrupted a batch, wait for the detector to say if it can serve."""
         question, outage.question = outage.question, None
         while question and question.is_pending and now_s() < question.question_due_s:
             await self._io_sleep(self._begin_wait(_ANSWER_POLL_S))
@@ -192,8 +198,8 @@ class FailoverConnection(Link):
     ) -> None:
         """Enter session mode, restore what needs it, and resume the batch in flight.
 
-        No request of the caller is sent before the reply to its login is read: if that fails, the
-        request would run as another user.
+        No request of the caller is sent before the reply to its login has been read. Otherwise, if
+        the login failed, the request would run as another user.
         """
         session = self._session
         if (refusal := await self._say_hello(outage, deadline, settings)) is not None:
@@ -201,12 +207,14 @@ class FailoverConnection(Link):
             if session.ticket_request:
                 self._on_ticket_refused(refusal)
             return
-        self._end_turn()  # what follows may have to wait for an election
+        # Let the next connection begin its handshake, because the steps below may have to wait for
+        # an election.
+        self._end_turn()
         outage.has_logged_in = self._cluster.has_sessions = True
         await self._restore_scripts(deadline)
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
-            await self._ask(batch, deadline, count)  # EXEC will report a refusal
+            await self._ask(batch, deadline, count)  # if a request is refused, EXEC will report it
         if session.ticket_request:
             await self._redeem_ticket(outage, deadline)
         if resume := session.resume():
@@ -214,11 +222,14 @@ class FailoverConnection(Link):
             if isinstance(reply, ReplyError):
                 if str(reply).startswith("EXPIRED "):
                     session.on_resume_expired()
-                raise LinkError(str(reply))  # the node closes
+                raise LinkError(str(reply))  # the node closes the connection after this error
         self._is_ready, session.ticket_request = True, b""
 
     async def _redeem_ticket(self, outage: Outage, deadline: Deadline) -> None:
-        """Continue the subscriptions where the stopping node has ended them, if some node can."""
+        """Resume the subscriptions with the ticket that a stopping node has issued.
+
+        If this node refuses the ticket and other nodes are untried, raise a LinkError to move on.
+        """
         (reply,) = await self._ask(self._session.ticket_request, deadline)
         if isinstance(reply, ReplyError):
             if not outage.has_tried_all:
@@ -226,19 +237,23 @@ class FailoverConnection(Link):
             self._on_ticket_refused(reply)
 
     def _on_ticket_refused(self, refusal: ReplyError) -> None:
-        """Messages are lost. Unless this raises, the connection goes on without subscriptions."""
+        """Handle a ticket that no node accepts, which means that messages were lost.
+
+        The connection goes on without its subscriptions, unless a subclass raises here.
+        """
         self._session.ticket_request = b""
 
     async def _say_hello(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]
     ) -> ReplyError | None:
-        """In one round trip: replay the settings, send ONCE HELLO, and learn the cluster's id and nodes.
+        """Replay the settings, send ONCE HELLO, and learn the cluster's id and nodes.
 
-        Raises a setting's error reply, and returns that of HELLO.
+        All of this takes one round trip. If a setting is refused, its error is raised. If ONCE
+        HELLO is refused, its error is returned.
         """
         session, cluster = self._session, self._cluster
         requests = [*settings, HELLO, _ID]
-        if session.writer_token:  # so that WAIT knows of the earlier writes
+        if session.writer_token:  # so that WAIT covers the writes of the previous connection
             requests.append(pack(b"ONCE", b"FROM", session.writer_token))
         if isinstance(cluster, DiscoveringCluster):
             requests.append(NODES)
@@ -255,7 +270,7 @@ class FailoverConnection(Link):
         hello, token = replies[len(settings) :][:2]
         if isinstance(hello, ReplyError):
             return hello
-        if not isinstance(token, ReplyError):  # a node before 0.8.0 has none
+        if not isinstance(token, ReplyError):  # nodes before 0.8.0 give no token
             self._take_token(token.encode() if isinstance(token, str) else token, outage)
         session.on_hello(int(hello))
         self._node.detector.delays.record_round_trip(now_s() - began_s)
@@ -264,7 +279,10 @@ class FailoverConnection(Link):
         return None
 
     def _take_token(self, token: bytes, outage: Outage) -> None:
-        """Keep the connection's token. Raises a LinkError if it is that of another cluster."""
+        """Store the token by which the node identifies this connection.
+
+        The token contains the cluster id. Raises a LinkError if that is the id of another cluster.
+        """
         cluster, cluster_id = self._cluster, cluster_id_of(token)
         outage.cluster_ids[self._node] = cluster_id
         may_change = self._options.accepts_rebuilt_cluster and outage.has_tried_all
@@ -274,7 +292,7 @@ class FailoverConnection(Link):
         self._session.token = token
 
     async def _restore_scripts(self, deadline: Deadline) -> None:
-        """Send the node those of the connection's scripts that it lacks."""
+        """Load the scripts that this connection has sent earlier and that the node lacks."""
         scripts = self._session.scripts
         if not (texts := scripts.texts()):
             scripts.is_incomplete = scripts.has_forgotten
@@ -287,12 +305,16 @@ class FailoverConnection(Link):
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
         replies = await self._ask(b"".join(loads), deadline, len(loads))
-        # A node that has all of these is most likely the one that got the others too.
+        # Forgotten scripts cannot be restored. But a node that has all the remembered ones is
+        # probably the same node as before, and so has the forgotten ones too.
         scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
         scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 
     async def _restore_watches(self, deadline: Deadline) -> None:
-        """Watch the keys again, and end in the connection's database."""
+        """Repeat the connection's WATCH commands, and then select its current database.
+
+        If a watched key has changed meanwhile, make the next EXEC fail.
+        """
         state = self._session.state
         database = state.initial_database
         for (watched_database, request), reply in state.watches.items():
@@ -309,13 +331,13 @@ class FailoverConnection(Link):
     # ---- From the driver ----
 
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
-        """Connect to ``_node``, and send what precedes the caller's own login and settings."""
+        """Connect to ``_node``, and send the driver's requests that precede the caller's login."""
         raise NotImplementedError
 
     async def _go_on_without_session(
         self, refusal: ReplyError, outage: Outage, deadline: Deadline
     ) -> None:
-        """Make a connection usable whose ONCE HELLO was refused, or raise a LinkError."""
+        """Handle a refused ONCE HELLO: go on without a session, or raise a LinkError."""
         raise NotImplementedError
 
     async def _io_disconnect(self) -> None:

@@ -1,6 +1,7 @@
 """The state that requests have given a connection, which a failover restores on the next node.
 
-It follows the replies that were read, so it is the state before the first unanswered request.
+The state is updated only when a reply is read. So it is always the state just before the first
+unanswered request, which is where the next node has to continue.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ _CLIENT_SETTINGS: Final = (
     *((b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")),
 )
 _RESET: Final = pack(b"RESET")
-# Replayed in place of a request that MULTI refused: the next node might accept the original.
+# A malformed request, which makes EXEC fail. It is replayed instead of a request that was refused
+# inside MULTI, because the next node might accept the original.
 ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
 
 
@@ -22,15 +24,16 @@ class ConnectionState:
     """Login, database, watched keys and an open transaction."""
 
     def __init__(self, database: int) -> None:
-        self.initial_database = database  # where the driver's handshake leaves a new connection
+        self.initial_database = database  # the database that the driver's handshake selects
         self.database = database
         self.logins: list[bytes] = []  # the last AUTH, if there was one
-        self._others: dict[tuple[bytes, ...], bytes] = {}  # requests, in the order to replay
+        # other settings, as requests in replay order
+        self._others: dict[tuple[bytes, ...], bytes] = {}
         self._was_reset = False
-        # By database and request, the reply to its first WATCH. That is "OK token", and equal on
-        # every node while the keys are unchanged.
+        # The first reply to each WATCH, keyed by database and request. The reply is "OK <token>",
+        # and every node gives the same token as long as the watched keys are unchanged.
         self.watches: dict[tuple[int, bytes], Any] = {}
-        self.watch_failed = False  # a failover has found a watched key changed
+        self.watch_failed = False  # a watched key was found changed during a failover
         self.transaction: list[Request] = []  # MULTI and the queued requests
         self.is_tracking = False  # CLIENT TRACKING ON
         self.is_readonly = False  # READONLY
@@ -49,7 +52,7 @@ class ConnectionState:
 
     @property
     def label(self) -> str:
-        """The client's name and that of its library, as far as it has given them."""
+        """The client's name and its library's name, if it has set them, for log messages."""
         requests = (self._others.get(key) for key in ((b"SETNAME",), (b"SETINFO", b"LIB-NAME")))
         return " ".join(unpack(each)[-1].decode(errors="replace") for each in requests if each)
 
@@ -105,7 +108,10 @@ class ConnectionState:
                 self._apply_client([argument.upper() for argument in unpack(data)], data)
 
     def _apply_hello(self, arguments: list[bytes]) -> None:
-        """Keep the login apart, so that a later AUTH replaces it: its password may be revoked."""
+        """Record a HELLO as separate requests for the login, the name and the protocol.
+
+        That lets a later AUTH replace the login, whose password may have been revoked by then.
+        """
         hello, options = arguments[:2], iter(arguments[2:])
         for option in options:
             if option.upper() == b"AUTH":

@@ -1,9 +1,10 @@
 """``Delays``: what a process has measured of one node's answers, and how long it may then be silent.
 
-Rule 1: the wait follows the longest recent delay, as in an accrual failure detector.
-Rule 2: a hang is no such delay, so it does not lengthen the next wait.
+Rule 1: the timeout adapts to the longest recent delay of a probe, as in an accrual failure
+detector. That delay is called the node's *noise*, and it decays over time.
+Rule 2: a delay of more than HANG_S is a failure and not noise, so it does not raise the timeout.
 
-Each update is a single assignment, as in ``nodes.py``.
+Threads share this without a lock, because each update is a single assignment.
 """
 
 from __future__ import annotations
@@ -13,29 +14,32 @@ from typing import Final
 
 from kvstore.failover.clock import now_s
 
-SILENCE_S_MIN: Final = 0.15  # before a probe, and as long again for its answer
-# Noise lengthens the wait to this at most, because many clients send a write again after a second.
+# The shortest silence before a probe is sent. The probe's answer gets the same time again.
+SILENCE_S_MIN: Final = 0.15
+# Noise raises the time until a node is suspected to at most this. Many clients time out after a
+# second and send their write again, so the failover has to come sooner.
 PATIENCE_S_MAX: Final = 0.6
 HANG_S: Final = 1.0  # a longer delay is a failure
 NOISE_HALF_LIFE_S: Final = 120.0
 _ROUND_TRIPS: Final = 4  # a probe may have to connect first, with TLS
-# A probe is sent when a stall has lasted SILENCE_S_MIN already, and so measures only its end.
+# The safety margin on a measured delay. A probe is sent only after SILENCE_S_MIN of silence, so it
+# measures just the end of a stall.
 _NOISE_FACTOR: Final = 3
 
 
 class Delays:
-    """The distance of a node, and its noise."""
+    """A node's shortest round trip and its longest recent delay, and the resulting timeouts."""
 
     def __init__(self) -> None:
         self._round_trip_s = math.inf  # the shortest
         self._noise = 0.0, 0.0  # the longest recent delay, and when it ended
 
     def record_round_trip(self, took_s: float) -> None:
-        """Record a handshake's round trip. The shortest one is the node's distance."""
+        """Record the round trip of a handshake. Only the shortest one is kept."""
         self._round_trip_s = min(self._round_trip_s, took_s)
 
     def record_probe(self, took_s: float) -> None:
-        """Count the answer to a probe."""
+        """Record how long a probe took, if that is the longest recent delay and not a hang."""
         if self._noise_s < took_s <= HANG_S:
             self._noise = took_s, now_s()
 
@@ -46,15 +50,17 @@ class Delays:
 
     @property
     def probe_after_s(self) -> float:
-        """The silence that is worth a probe. Infinite until the node's distance is known."""
+        """How long the node may be silent before it is probed. Infinite until a round trip is
+        known.
+        """
         return max(SILENCE_S_MIN, _ROUND_TRIPS * self._round_trip_s)
 
     @property
     def timeout_s(self) -> float:
-        """How long an answer may take, going by the node's distance and noise."""
+        """How long an answer may take, given the node's round trip and its recent delays."""
         return max(self.probe_after_s, _NOISE_FACTOR * self._noise_s)
 
     @property
     def suspect_after_s(self) -> float:
-        """The silence after which the node is suspected. It includes the wait for a probe's answer."""
+        """How long the node may be silent before it is suspected, including the wait for a probe."""
         return max(2 * self.probe_after_s, min(2 * self.timeout_s, PATIENCE_S_MAX))

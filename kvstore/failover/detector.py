@@ -1,17 +1,20 @@
 """``Detector``: the failure detector, which decides for a whole process whether a node has failed.
 
-A connection that waits asks it a question (a ``Silence``). The detector probes the node on one standing
-connection, and answers all questions with that probe. It runs only while there are questions.
+A connection that waits for a silent node asks the detector a *question* (a ``Silence``). The
+detector probes the node on a *standing connection*, which it keeps open for that purpose. One probe
+answers all open questions. The detector runs only while there are questions. Its finding that the
+node has failed is a *verdict*.
 
-Rule 1: a busy node is not a dead one. Any byte from it, on any connection, shows that it lives.
-Rule 2: connections report what they see. Only a verdict of the detector makes them leave a node.
-Rule 3: a question is answered even if its connection has given up.
-Rule 4: time in which this process did not run is no evidence against a node.
+Rule 1: a busy node is not a dead one. Any byte from it, on any connection, shows that it is alive.
+Rule 2: connections only report what they see. The detector decides when they leave a node.
+Rule 3: a question is answered even if the connection that asked it has given up.
+Rule 4: time during which this process was paused does not count against a node.
 Rule 5: while a request waits, a node is *suspected* as soon as it is silent for longer than its
-delays explain (``delays.py``). Only connections that can be resumed leave it then. The others wait
-for the verdict, which takes the full timeout.
+recent delays explain (``delays.py``). Only connections that can be resumed safely leave it then.
+The others wait for the verdict, which takes the full timeout.
 
-Threads share it without a lock, which a fork or a signal handler's exception could leave held.
+Threads share a detector without a lock, because a fork or an exception from a signal handler could
+leave a lock held.
 """
 
 from __future__ import annotations
@@ -38,16 +41,19 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 T = TypeVar("T")
 
-TOKENS_MAX: Final = 128  # in one probe, which without a login may have 16 KiB
-PROBES_PER_TIMEOUT: Final = 5  # at most, for questions that are not urgent
-IDLE_S_MAX: Final = 10.0  # after this, a NAT may have dropped the standing connection
-SILENT_S_MAX: Final = 10.0  # for so long, a node that was silent is presumed to be so still
-_TIMEOUTS_MAX: Final = 4  # for one probe; and the most that the timeout is multiplied by
+# The most connections that one probe asks about. A request without a login is limited to 16 KiB.
+TOKENS_MAX: Final = 128
+PROBES_PER_TIMEOUT: Final = 5  # the rate limit for probes, unless a question is urgent
+# A standing connection that was idle for this long is replaced, because a NAT may have dropped it.
+IDLE_S_MAX: Final = 10.0
+SILENT_S_MAX: Final = 10.0  # a silent node is presumed to stay silent for this long
+# One probe waits for at most this many timeouts. This is also the largest multiplier of a timeout.
+_TIMEOUTS_MAX: Final = 4
 _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
 
 
 class ProbedNode(Protocol):
-    """Where a verdict goes: the ``KnownNode``, whose module imports this one."""
+    """The part of ``KnownNode`` that the detector uses. It avoids a circular import."""
 
     failed_s: float
 
@@ -55,7 +61,10 @@ class ProbedNode(Protocol):
 
 
 class ProbeConnection(Protocol):
-    """The standing connection. ``read`` raises a LinkError, and can be repeated after a SilenceError."""
+    """The connection on which the detector sends its probes.
+
+    ``read`` raises a LinkError on failure. After a SilenceError it can be called again.
+    """
 
     def write(self, data: bytes) -> None: ...
     async def read(self, timeout_s: float) -> Any: ...
@@ -70,25 +79,25 @@ class Prober(Protocol):
 
     @property
     def is_adaptive(self) -> bool:
-        """Whether a node may be suspected before ``silence_s`` has passed twice (rule 5)."""
+        """Whether a node may be suspected early, before twice ``silence_s`` has passed."""
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run this in a thread or a task of its own (rule 3)."""
+        """Call ``run`` in a new thread or task, so that it outlives a caller that gives up."""
 
     async def open(self, node: Any, timeout_s: float) -> ProbeConnection:
         """Connect, without a login. Raises a LinkError."""
 
     async def log_in(self, connection: Any) -> None:
-        """Log in, as nodes before 0.9.0 demand of a probe. Raises a LinkError."""
+        """Log in, because nodes before 0.9.0 require that for a probe. Raises a LinkError."""
 
     async def sleep(self, duration_s: float) -> None: ...
 
     def on_verdict(self, node: Any, failure: LinkError) -> None:
-        """The node has failed, or is stopping."""
+        """Tell the driver that the node has failed, is suspected, or is stopping."""
 
 
 class _NoAnswerError(Exception):
-    """The standing connection is dead, although the node is heard on others."""
+    """The probe's own connection is dead, although the node answers on other connections."""
 
 
 class Detector:
@@ -96,21 +105,23 @@ class Detector:
 
     def __init__(self, node: ProbedNode) -> None:
         self._node = node
-        self.heard_s = -math.inf  # when a byte last arrived from it; every connection sets this
-        self.verdict: LinkError | None = None  # the last one that made the connections leave
-        self.has_restarted = False  # it serves again after a planned stop
-        self.has_stopped = False  # it has said that it stops, and has not served since
-        self.served_s = -math.inf  # when it last said that it serves
-        self.unavailable_s = math.inf  # since when it has said only that it can't
+        self.heard_s = -math.inf  # when any connection last received a byte from the node
+        self.verdict: LinkError | None = None  # the last failure that made connections leave
+        self.has_restarted = False  # the node serves again after a planned stop
+        self.has_stopped = False  # the node has announced a stop, and has not served since
+        self.served_s = -math.inf  # when the node last reported SERVING
+        self.unavailable_s = math.inf  # since when the node has only reported UNAVAILABLE
         self.delays = Delays()
-        self._early_question: Silence | None = None  # the last one of ``ask_early``
-        self._silent_s = -math.inf  # when a wait for a prompt reply last ran out
-        self._silent_verdicts = 0  # since it last answered in time
+        self._early_question: Silence | None = None  # the last question from ``ask_early``
+        self._silent_s = -math.inf  # when the node last failed to answer in time
+        self._silent_verdicts = 0  # verdicts of silence since the node last answered in time
         self._questions: dict[Silence, Prober] = {}
-        self._owner: Prober | None = None  # of the standing connection: the last one to ask
+        # The prober that asked last. It owns the standing connection.
+        self._owner: Prober | None = None
         self._probed_s = self._start_after_s = -math.inf
-        self._mode = b"STATE"  # of ONCE PROBE; LOCAL once the standing connection has refused that
-        # By process id, because uWSGI forks without telling Python.
+        self._mode = b"STATE"  # the mode of ONCE PROBE; LOCAL if the node refuses STATE
+        # The running probe loop and the standing connection. They are keyed by process id, because
+        # uWSGI forks without running Python's fork handlers.
         self._runs: dict[int, object] = {}
         self._standing: dict[int, ProbeConnection] = {}
 
@@ -131,16 +142,17 @@ class Detector:
     # ---- From connections ----
 
     def ask(self, prober: Prober, silence: Silence | None = None) -> None:
-        """Have the next probe answer this question. Without one, it only finds the node's state."""
+        """Have the next probe answer ``silence``, or without one just check the node's state."""
         silence = silence or Silence(now_s(), prober.silence_s)
         silence.on_asked()
         self._questions[silence] = self._owner = prober
         self._start(prober)
 
     def ask_early(self, prober: Prober, waiting_since_s: float) -> None:
-        """Probe the node for a request that waits, if nothing has come from it for a while (rule 5).
+        """Probe the node early, on behalf of a request that is waiting for its reply.
 
-        A node that is cut off still answers. So an overdue request keeps asking whether it can serve.
+        A probe is sent if the node has been quiet for a while. It is also sent if the request is
+        overdue, because a node that is cut off from the majority is not quiet but cannot serve.
         """
         if self._early_question in self._questions or self.is_silent:
             return
@@ -154,13 +166,17 @@ class Detector:
             self.ask(prober, self._early_question)
 
     def on_timeout(self, prober: Prober, started_s: float) -> None:
-        """A connection has given up a prompt reply. New ones avoid the node until it is heard."""
+        """Record that a connection has timed out on a prompt reply, and probe the node.
+
+        If the node has sent nothing since ``started_s``, new connections avoid it until it is heard
+        again.
+        """
         if self.heard_s <= started_s < now_s() - TIMER_ERROR_S:
             self._silent_s = now_s()
         self.ask(prober, Silence(started_s, prober.silence_s, needs_majority=True, is_urgent=True))
 
     def on_refusal(self) -> None:
-        """The node takes no new connections. Those that it has may stay."""
+        """Mark the node as failed for new connections. Existing connections may stay."""
         self._node.failed_s, self.has_restarted = now_s(), False
 
     def release(self, prober: Prober) -> None:
@@ -171,7 +187,7 @@ class Detector:
                 self._close()
 
     def after_fork(self) -> None:
-        """Leave the questions and the standing connection to the parent."""
+        """In a forked child, forget the parent's questions and its standing connection."""
         self._questions, self._runs, self._standing = {}, {}, {}
         self._start_after_s = -math.inf
 
@@ -179,7 +195,8 @@ class Detector:
 
     def _start(self, prober: Prober) -> None:
         if os.getpid() not in self._runs and now_s() >= self._start_after_s:
-            self._start_after_s = now_s() + prober.silence_s  # others need not start one meanwhile
+            # keeps others from starting a second run
+            self._start_after_s = now_s() + prober.silence_s
             prober.start(self._run)
 
     async def _run(self) -> None:
@@ -187,7 +204,8 @@ class Detector:
         if self._runs.setdefault(pid, run) is not run:
             return
         try:
-            # With gevent this is a greenlet, and so runs on in a forked child.
+            # With gevent this loop is a greenlet, which survives a fork. The pid check ends it in
+            # the child.
             while pid == os.getpid() and (questions := self._questions.copy()):
                 prober = min(questions.values(), key=lambda each: each.silence_s)
                 pause_s = self._probed_s + prober.silence_s / PROBES_PER_TIMEOUT - now_s()
@@ -200,7 +218,8 @@ class Detector:
                 self._close()
             self._start_after_s = -math.inf
             self._runs.pop(pid, None)
-        for prober in [*self._questions.copy().values()][:1]:  # it was asked just now
+        # a question came in as the loop ended
+        for prober in [*self._questions.copy().values()][:1]:
             self._start(prober)
 
     async def _answer(self, prober: Prober, questions: list[Silence]) -> None:
@@ -243,7 +262,7 @@ class Detector:
         self._on_state(prober, state, needs_majority=needs_majority)
 
     async def _reports(self, prober: Prober, tokens: list[bytes]) -> Any:
-        """The reply to ONCE PROBE, in the mode that the node knows."""
+        """Send ONCE PROBE and return its reply. Fall back to mode LOCAL if STATE is refused."""
         reply = await self._request(prober, pack(b"ONCE", b"PROBE", self._mode, *tokens))
         if isinstance(reply, ReplyError) and self._mode == b"STATE":
             self._mode = b"LOCAL"
@@ -251,7 +270,7 @@ class Detector:
         return reply
 
     async def _state_of_older_node(self, prober: Prober, *, has_probe: bool) -> bytes:
-        """A node before 0.10.0 names no state, so it has to show by a read that it can serve."""
+        """Test with a read whether the node can serve. Nodes before 0.10.0 report no state."""
         connection = await self._connection(prober)
         connection.write(_PROBE_READ if has_probe else READ)
         try:
@@ -265,26 +284,31 @@ class Detector:
     # ---- Verdicts ----
 
     def _on_state(self, prober: Prober, state: bytes, *, needs_majority: bool) -> None:
-        """Act on what the node says of itself. With ELECTING, no other node would do better."""
+        """Act on the state that the node reports.
+
+        ELECTING is no reason to leave the node, because no other node could serve either.
+        """
         self.unavailable_s = (
             min(self.unavailable_s, now_s()) if state == b"UNAVAILABLE" else math.inf
         )
         if state == b"SERVING":
             self.served_s = now_s()
-        if state == b"STOPPING":  # it closes the connections one by one
+        if state == b"STOPPING":  # the node will close its connections itself, one by one
             self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
-            # Such a node ends subscriptions by itself. Blocked requests look for one that serves.
+            # Drop the connections only if a request waits for a prompt reply. The node ends
+            # subscriptions itself, and blocked requests move only once another node serves.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:
             self.has_stopped, self.has_restarted = False, True
 
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
-        """Give the verdict on a node that a probe has not reached.
+        """Give the verdict on a node that a probe could not reach.
 
-        While no connection is in trouble, a failure to connect may be one of DNS, or of this host.
+        If connecting failed but no connection is waiting, keep the existing connections, because
+        the cause may be DNS or this host.
         """
         if is_silent := isinstance(failure, SilenceError):
             self._silent_s, self._silent_verdicts = now_s(), self._timeout_factor
@@ -294,7 +318,10 @@ class Detector:
         self._fail(prober, failure, drops=is_silent or has_waiters)
 
     def _suspect_if_due(self, prober: Prober) -> None:
-        """After a probe's short timeout: move what can be resumed, if a request waits (rule 5)."""
+        """Suspect the node if a request is waiting and the node has been quiet for too long.
+
+        A suspicion moves only the connections that can be resumed safely.
+        """
         question = self._early_question
         if question is None or question not in self._questions:
             return
@@ -316,14 +343,14 @@ class Detector:
     # ---- The standing connection ----
 
     async def _request(self, prober: Prober, request: bytes) -> Any:
-        """The reply to a probe; a ReplyError if the node does not know it."""
+        """Send a probe and return its reply, or a ReplyError if the node refuses it."""
         if os.getpid() in self._standing:
             try:
                 return await self._exchange(prober, request)
             except LinkError as error:
                 if type(error) is not LinkError:
                     raise
-                self._close()  # the node has closed it, perhaps long ago
+                self._close()  # the node may have closed it long ago, so retry on a new one
         return await self._exchange(prober, request)
 
     async def _exchange(self, prober: Prober, request: bytes, *, may_log_in: bool = True) -> Any:
@@ -351,15 +378,17 @@ class Detector:
             connection.close()
 
     def _timeout_s(self, prober: Prober) -> float:
-        """Grows while a node keeps answering late: it may be far away rather than down."""
+        """Return the probe's timeout. It grows while the node is late, as it may be far away."""
         return prober.silence_s * min(self._timeout_factor, _TIMEOUTS_MAX)
 
     async def _wait(
         self, prober: Prober, step: Callable[[float], Awaitable[T]], *, can_go_on: bool = True
     ) -> T:
-        """Await a step. Raises SilenceError if it times out, and the node is quiet for two timeouts.
+        """Await one step of a probe: connecting, or reading the reply.
 
-        ``can_go_on`` is False for a step that starts anew after a timeout.
+        Raises SilenceError if the step times out and the node has been quiet for two timeouts.
+        ``can_go_on`` is True for a read, which can continue after a timeout. It is False for a
+        connect, which has to start over.
         """
         started_s, timeout_s = now_s(), self._timeout_s(prober)
         wait_s = timeout_s if can_go_on else max(timeout_s, self._rest_s(timeout_s))
@@ -378,10 +407,11 @@ class Detector:
                 else:
                     wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
             else:
-                # Not the end of a hang, nor the handshakes of a node that answers.
+                # Record the delay, unless it is the end of a hang, or the time to connect to a node
+                # that is answering otherwise.
                 if not self._silent_verdicts and (can_go_on or self.is_silent):
                     self.delays.record_probe(now_s() - started_s)
-                if can_go_on:  # a kernel accepts connections for a frozen process too
+                if can_go_on:  # a connect proves nothing: the kernel accepts for a frozen process
                     self.heard_s = now_s()
                     if self.heard_s - started_s <= prober.silence_s:
                         self._silent_verdicts = 0
@@ -397,7 +427,7 @@ class Detector:
     ) -> T:
         """Await a step for ``wait_s``, and suspect the node meanwhile if that is due."""
         until_s, short_s = now_s() + wait_s, self.delays.probe_after_s
-        if not can_go_on and short_s < math.inf:  # it has only one try
+        if not can_go_on and short_s < math.inf:  # a connect gets only one short attempt
             short_s = self.delays.suspect_after_s - short_s
         is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)
         while is_due and not self.is_silent and (began_s := now_s()) + short_s < until_s:
@@ -410,6 +440,10 @@ class Detector:
         return await step(max(until_s - now_s(), TIMER_ERROR_S))
 
     def _rest_s(self, timeout_s: float) -> float:
-        """The time until a connection has waited, and the node has been quiet, for two timeouts."""
+        """Return the time left until the node counts as silent.
+
+        That is two timeouts after the node's last byte, or after the oldest question began if that
+        is later.
+        """
         waits_s = [silence.started_s for silence in self._questions.copy()]
         return max(self.heard_s, min(waits_s, default=now_s())) + 2 * timeout_s - now_s()

@@ -1,12 +1,15 @@
 """Discovery: learns a cluster's nodes from ``ONCE NODES``, and keeps the list current.
 
-Rule 1: only a node that has accepted the login and can serve is believed.
-Rule 2: a learned address is not used if it is out of reach from here, or leads to another cluster.
-Rule 3: a given address that leads to several nodes is a load balancer's. No probe can judge a node
-through it, so it is the last choice once one of the nodes' own addresses has answered.
+A *given* address is one that the user has configured, and a *learned* one comes from a node.
 
-Each connection asks when it connects. A ``Refresher`` asks every second, since an idle, blocked or
-subscribed connection can't. Each update is a single assignment, as in ``nodes.py``.
+Rule 1: a list is accepted only from a node that has accepted the login and can serve.
+Rule 2: a learned address is not used if it is unreachable from here, or leads to another cluster.
+Rule 3: a given address that leads to several nodes belongs to a load balancer. A probe through it
+may reach any node, so it becomes the last choice once a node has answered at its own address.
+
+Each connection asks for the list when it connects. A ``Refresher`` also asks every second, because
+an idle, blocked or subscribed connection cannot ask. There is no lock, because each update is a
+single assignment.
 """
 
 from __future__ import annotations
@@ -24,30 +27,31 @@ log = logging.getLogger(__name__)
 
 NODES: Final = pack(b"ONCE", b"NODES")
 REFRESH_INTERVAL_S: Final = 1.0
-RECHECK_ROUNDS: Final = 5  # between attempts to reach an address that has never answered
+RECHECK_ROUNDS: Final = 5  # an unreachable address is retried once in this many rounds
 
 
 class DiscoveringCluster(KnownCluster):
-    """The given nodes, followed by those that the cluster has named."""
+    """A cluster whose nodes are the configured ones, followed by the discovered ones."""
 
     def __init__(self, given: list[KnownNode]) -> None:
         super().__init__(given)
         self.learned: list[KnownNode] = []
         # Whether a learned node has ever answered. Absent until the refresher has tried it.
         self.is_reachable: dict[KnownNode, bool] = {}
-        # The own address of the node at each given one.
+        # For each given address, the address that the node behind it advertises.
         self._leads_to: dict[KnownNode, KnownNode] = {}
         self._misrouting: frozenset[KnownNode] = frozenset()
-        # Most connections get the same reply.
+        # The last source and reply. Most connections get the same reply, which is then not parsed
+        # again.
         self._last_learned: tuple[KnownNode, Any] | None = None
 
     def is_known(self, node: KnownNode) -> bool:
         return node in self.given or self.is_reachable.get(node, False)
 
     def on_connect(self, node: KnownNode, reply: Any) -> KnownNode:
-        """Take a new connection's reply to ``NODES``, and return the node's own address.
+        """Learn from a new connection's reply to ``NODES``. Return the node's own address.
 
-        A node before 0.8.0 gives an error reply.
+        A node before 0.8.0 answers with an error, which is ignored.
         """
         if not isinstance(reply, Exception) and (node, reply) != self._last_learned:
             self.learn(node, reply)
@@ -67,8 +71,9 @@ class DiscoveringCluster(KnownCluster):
             previous, self._leads_to[source] = self._leads_to.get(source, named[0]), named[0]
             if previous is not named[0] and previous in named:
                 self.on_misrouted(source)
-        # The source names itself first. If it was given under another name, that address is the
-        # least likely to help when it fails. Otherwise the order stays.
+        # A node lists itself first. If the user gave that node under another name, move its own
+        # address to the end, because it is useless when the node fails. After a reply from a
+        # learned node, keep the existing order.
         if source in self.given:
             named = named[1:] + named[:1]
         else:
@@ -80,7 +85,10 @@ class DiscoveringCluster(KnownCluster):
         self._update_nodes()
 
     def parse(self, source: KnownNode, reply: Any) -> list[KnownNode]:
-        """The nodes to dial in a reply to ``NODES``. Raises a LinkError for another cluster's."""
+        """Return the usable nodes in a reply to ``NODES``.
+
+        Raises a LinkError if the reply comes from another cluster.
+        """
         cluster_id, *texts = (each.decode() if isinstance(each, bytes) else each for each in reply)
         self.check_id(source, cluster_id)
         return [shared_node(each) for each in parse_nodes(texts) if _may_dial(each[0], source.host)]
@@ -97,7 +105,10 @@ class DiscoveringCluster(KnownCluster):
 
 
 def _may_dial(host: str, source_host: str) -> bool:
-    """Whether an address means here what it means to the node that has named it."""
+    """Whether an address that the node at ``source_host`` advertises is usable from here.
+
+    A wildcard address never is. A loopback address is usable only if that node is local too.
+    """
     with suppress(ValueError):
         if ipaddress.ip_address(host).is_unspecified:
             return False
@@ -117,9 +128,10 @@ class Refresher:
 
     def __init__(self, cluster: DiscoveringCluster) -> None:
         self._cluster = cluster
-        self._source: tuple[KnownNode, Any] | None = None  # the node that answered last, connected
+        # the last node to answer, and its connection
+        self._source: tuple[KnownNode, Any] | None = None
         self._rounds = 0
-        self.last_error = ""  # of the last node that did not answer
+        self.last_error = ""  # the error of the last node that failed
 
     async def refresh(self) -> bool:
         """Ask for the list, and try its new addresses. Returns whether a node has answered."""
@@ -153,7 +165,7 @@ class Refresher:
         return False
 
     async def _check_learned(self, *, retries: bool) -> None:
-        """Try each learned address that has never answered, so that no request waits for it."""
+        """Test each learned address that has never answered, before a request depends on it."""
         cluster = self._cluster
         for node in cluster.learned:
             state = cluster.is_reachable.get(node)
@@ -165,7 +177,7 @@ class Refresher:
                     cluster.parse(node, reply)
             except Exception as error:  # noqa: BLE001 - as above
                 if isinstance(error, NodeUnavailableError) and not isinstance(error, SilenceError):
-                    continue  # it is within reach, and is starting or joining
+                    continue  # the node is reachable, but is still starting or joining
                 if state is None:
                     log.warning("no failover to the node at %s until it answers: %s", node, error)
                 cluster.set_reachable(node, False)
@@ -183,17 +195,18 @@ class Refresher:
     # ---- From the driver ----
 
     def _is_needed(self) -> bool:
-        """Whether the round is to go on."""
+        """Whether the current refresh should continue. A driver may end it early."""
         return True
 
     def _io_new_connection(self, node: KnownNode) -> Any:
-        """A connection that connects at its first request."""
+        """Return a new connection object, which connects at its first request."""
         raise NotImplementedError
 
     async def _io_ask_nodes(self, connection: Any) -> Any:
-        """The reply to ``NODES``; None if the node serves, but names no nodes. Raises a LinkError.
+        """Return the reply to ``NODES``, or None if the node serves but gives no list.
 
-        ONCE HELLO goes first: it fails on a node that is cut off, whose list may be old.
+        Raises a LinkError. Send ONCE HELLO first, because it fails on a node that is cut off from
+        the majority, whose list may be stale.
         """
         raise NotImplementedError
 

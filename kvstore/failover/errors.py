@@ -1,6 +1,6 @@
 """The failures of a connection, and which of them a node's error reply stands for.
 
-No caller sees these: each driver turns them into its own errors.
+Applications never see these errors, because each driver translates them into its own.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _TLS_CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallErr
 
 
 class LinkError(Exception):
-    """A connection to a node has failed. By itself, that says nothing about its other connections."""
+    """A connection to a node has failed. The node's other connections may still work."""
 
 
 class DeadConnectionError(LinkError):
@@ -43,7 +43,7 @@ class RefusedError(LinkError):
 
 
 class ReplyError(RefusedError):
-    """An error reply that another node would give too. The text begins with its code."""
+    """An error reply that any other node would give too. The text begins with the error code."""
 
 
 class DeadlineError(Exception):
@@ -55,7 +55,7 @@ class GaveUpError(Exception):
 
 
 class ConnectTimeoutError(GaveUpError):
-    """Each node was tried, and the caller's timeout for connecting has run out."""
+    """Every node was tried, and the caller's connect timeout has expired."""
 
 
 class UnresumableError(Exception):
@@ -63,7 +63,7 @@ class UnresumableError(Exception):
 
 
 def failure_of_reply(text: str) -> LinkError:
-    """The meaning of an error reply to one of a driver's own requests."""
+    """Classify an error reply to a request that the driver itself has sent."""
     kind = error_kind(text)
     is_witness = kind in (ErrorKind.WITNESS_HAS_NO_DATA, ErrorKind.WITNESS_HAS_NO_USERS)
     if text.startswith("MOVED ") or is_witness:
@@ -74,15 +74,15 @@ def failure_of_reply(text: str) -> LinkError:
 
 
 def failure_of_os_error(error: BaseException) -> type[LinkError]:
-    """The meaning of an error of a socket, of TLS, or of its files."""
+    """Return the LinkError class for an error of a socket, of TLS, or of a TLS file."""
     if isinstance(error, TimeoutError):
         return SilenceError
     is_setup = isinstance(error, ssl.SSLError | FileNotFoundError)
     return RefusedError if is_setup and not isinstance(error, _TLS_CLOSED) else LinkError
 
 
-# Every error reply passes here, and its code rules out most of them cheaply. The code alone is not
-# enough, because a script can return an error with any code.
+# The functions below run for every error reply, so they first check the error code, which is cheap.
+# The code alone is not enough, because a script can return an error with any code.
 
 
 def is_expired_batch(text: str) -> bool:
@@ -101,7 +101,7 @@ def is_unknown_subcommand(text: str) -> bool:
 
 
 def is_lost_reply(text: str) -> bool:
-    """Whether an error reply stands for one that a resumed batch has not kept."""
+    """Whether this is REPLYLOST: the cluster did not keep the reply for the resumed batch."""
     return text.startswith("REPLYLOST ") and error_kind(text) in (
         ErrorKind.REPLY_LOST,
         ErrorKind.REPLY_LOST_AFTER_EXECUTION,

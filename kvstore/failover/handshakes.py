@@ -1,17 +1,21 @@
 """``Handshakes``: lets a bounded number of a process' connections connect at a time.
 
-After a failure all of them need the next node. If they dialled together, each handshake would last as
-long as all of them, and time out.
+After a node fails, all connections need the next node at once. If they dialled together, each
+handshake would take as long as all of them, and time out. So they queue for a *turn*, which is the
+right to perform a handshake.
 
-Rule 1: few begin, and each that ends lets one more in, as in TCP's slow start. So a busy node gets a
-short queue, a distant one is soon dialled at full speed, and the first TLS session serves the rest.
-Rule 2: connections with a request go first.
-Rule 3: the oldest goes first, until a caller gives up. If the queue is longer than the callers'
-timeout, each would otherwise get its turn just too late, and join again. So until the queue is empty
-the newest goes first, unless the oldest has proved to be more patient.
-Rule 4: nobody waits for a turn that can't end meanwhile: see ``KnownCluster.handshakes``, and ``join``.
+Rule 1: a few handshakes begin, and each one that ends raises the limit by one, as in TCP's slow
+start. So a busy node gets a short queue, a distant node is soon dialled at full speed, and later
+handshakes can resume the first TLS session.
+Rule 2: connections that have a request go before idle ones.
+Rule 3: the queue is FIFO until a caller gives up, and then LIFO until it is empty. Otherwise, in a
+queue that takes longer than the callers' timeout, every caller would get its turn just too late and
+queue again. A caller that has already waited longer than those that gave up still goes first.
+Rule 4: a connection never waits for a turn that its own waiting would block. That is why each
+event loop has its own queue (``KnownCluster.handshakes``), and why ``join`` can skip the queue.
 
-Each change is a single operation on a list, so there is no lock. A race admits one too many at worst.
+There is no lock, because each change is one atomic list operation. At worst, a race admits one
+connection too many.
 """
 
 from __future__ import annotations
@@ -27,12 +31,13 @@ from kvstore.failover.clock import now_s
 
 HANDSHAKES_MIN: Final = 4
 HANDSHAKES_MAX: Final = 32
-TURN_S_MAX: Final = 5.0  # an exception may have kept a turn from ending
-_PATIENT_FACTOR: Final = 1.2  # a wait of so many timeouts shows that its caller has a longer one
+TURN_S_MAX: Final = 5.0  # a turn is ended after this, in case an exception leaked it
+# A caller that has waited this many times as long as those that gave up must have a longer timeout.
+_PATIENT_FACTOR: Final = 1.2
 
 
 class Turn:
-    """One connection's place in the queue."""
+    """One connection's entry in the handshake queue."""
 
     def __init__(self, queue: Handshakes) -> None:
         self.queue, self.thread = queue, threading.get_ident()
@@ -42,31 +47,33 @@ class Turn:
 
 
 class Handshakes:
-    """A queue of connections to one cluster."""
+    """The queue of connections that wait to perform a handshake with one cluster."""
 
     def __init__(self) -> None:
         self._begun: list[Turn] = []
         self._with_request, self._idle = deque[Turn](), deque[Turn]()
         self._limit = HANDSHAKES_MIN
-        self._timeout_s = 0.0  # the longest wait of a request that has given up (rule 3)
+        self._timeout_s = 0.0  # the longest wait of a request that gave up; 0 keeps FIFO order
 
     def join(self, turn: Turn, *, has_request: bool, is_blocking: bool = False) -> None:
         turn.has_request = has_request
         if is_blocking and any(each.thread == turn.thread for each in self._begun.copy()):
-            turn.began_s = now_s()  # a finalizer, or a greenlet whose wait would block all others
+            # This thread already has a turn, so waiting could deadlock. That happens in a
+            # finalizer, or in a greenlet whose wait would block the other greenlets.
+            turn.began_s = now_s()
         else:
             (self._with_request if has_request else self._idle).append(turn)
             self._admit()
 
     def on_request(self, turn: Turn) -> None:
-        """An idle connection has got a request while it waits."""
+        """Move a waiting connection ahead of the idle ones, because it now has a request."""
         with suppress(ValueError):
             self._idle.remove(turn)
             turn.joined_s, turn.has_request = now_s(), True
             self._with_request.append(turn)
 
     def on_gave_up(self, turn: Turn) -> None:
-        """The connection's caller has given up before the end of its turn (rule 3)."""
+        """Record how long a caller waited before it gave up. This makes the queue LIFO."""
         if turn.has_request:
             self._timeout_s = max(self._timeout_s, now_s() - turn.joined_s)
 
@@ -92,13 +99,15 @@ class Handshakes:
 
     def _admit(self) -> None:
         for waiting in (self._with_request, self._idle):
-            # Either error means that none waits, or that another thread is admitting them.
+            # Either error means that the queue is empty, or that another thread has taken this
+            # turn.
             with suppress(IndexError, ValueError):
                 while len(self._begun) < self._limit:
                     turn = waiting[0]
                     if now_s() - turn.joined_s < _PATIENT_FACTOR * self._timeout_s:
                         turn = waiting[-1]
-                    # This comes first, so that an exception can't leave it waiting for ever.
+                    # Mark the turn as begun before removing it. Otherwise an exception in between
+                    # could leave its connection waiting forever.
                     turn.began_s = now_s()
                     waiting.remove(turn)
                     self._begun.append(turn)
@@ -109,7 +118,10 @@ class Handshakes:
 
 
 class ThreadWaiter:
-    """Blocks its thread. A bare lock, since an exception could leave that of an ``Event`` held."""
+    """Blocks a thread until its turn comes.
+
+    It uses a bare lock, because an asynchronous exception could leave an ``Event``'s lock held.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -124,7 +136,10 @@ class ThreadWaiter:
 
 
 class TaskWaiter:
-    """Suspends its task. Not with ``asyncio.timeout``, which would cancel an application's task."""
+    """Suspends a task until its turn comes.
+
+    It avoids ``asyncio.timeout``, which works by cancelling the application's task.
+    """
 
     def __init__(self) -> None:
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()

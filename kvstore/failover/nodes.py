@@ -1,7 +1,7 @@
 """Node addresses, the choice of a node, and what a process knows about each node.
 
 All connections of a process share one ``KnownNode`` for each address, and with it one failure detector.
-Each update is a single assignment: there is no lock that a fork could leave held.
+There is no lock, because a fork could leave one held. Instead, each update is a single assignment.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ Address = tuple[str, int]
 
 @dataclass(eq=False, slots=True)
 class KnownNode:
-    """One address. Times are those of ``now_s``."""
+    """What this process knows about the node at one address. Times come from ``now_s``."""
 
     host: str
     port: int
-    failed_s: float = float("-inf")  # when it last refused a connection, or got a verdict
-    # Replaced by a suspicion or a verdict. A connection from an earlier epoch reconnects before it sends.
+    failed_s: float = float("-inf")  # when it last refused a connection or was judged failed
+    # A marker object that is replaced whenever the detector suspects the node or judges it failed.
+    # A connection that was opened under an earlier marker reconnects before it sends.
     epoch: object = field(default_factory=object)
-    verdict_epoch: object = field(default_factory=object)  # replaced only by a verdict
+    verdict_epoch: object = field(default_factory=object)  # not replaced by a mere suspicion
     detector: Detector = field(init=False)
 
     def __post_init__(self) -> None:
@@ -48,7 +49,7 @@ class KnownNode:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def drop_connections(self, *, is_certain: bool = True) -> None:
-        """Make the connections leave. Unless ``is_certain``, only those that can be resumed."""
+        """Tell the connections to leave. Unless ``is_certain``, only those that can move safely."""
         if is_certain:
             self.verdict_epoch = object()
         self.epoch = object()
@@ -58,9 +59,9 @@ class IdleSession(NamedTuple):
     """A session that no connection uses."""
 
     id: int
-    batch: int  # its last one
-    last_pop: Callable[[], object]  # a weak reference: see ``Pop``
-    pid: int  # uWSGI forks without calling ``_after_fork``
+    batch: int  # the number of its last batch
+    last_pop: Callable[[], object]  # a weak reference to its last ``Pop``
+    pid: int  # the owner, checked because uWSGI forks without calling ``_after_fork``
 
 
 class KnownCluster:
@@ -69,29 +70,37 @@ class KnownCluster:
     def __init__(self, nodes: list[KnownNode]) -> None:
         self.given = nodes
         self.nodes = nodes  # in order of preference; discovery replaces the list
-        # The given addresses that are the last choice.
+        # The given addresses that turned out to be load balancers. They are tried last.
         self.balancers: frozenset[KnownNode] = frozenset()
-        self.id: str | None = None  # as the first node that was reached has said
-        self.has_sessions: bool | None = None  # as of the last connection; None before the first
+        self.id: str | None = None  # as reported by the first node that was reached
+        # Whether the last server that was reached supports ONCE sessions. None before the first
+        # connection.
+        self.has_sessions: bool | None = None
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
         self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
-        # The batch of each session that was closed with a write in flight, until it is fenced.
+        # Abandoned writes: the batch number, by session id, of each session that was closed with a
+        # write in flight. An entry stays until that batch is fenced.
         self.abandoned: dict[int, int] = {}
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
-        self._chosen: tuple[KnownNode, float] | None = None  # with its ``failed_s`` at that time
+        # the node in use, and its ``failed_s`` when chosen
+        self._chosen: tuple[KnownNode, float] | None = None
 
     def handshakes(self, *, is_blocking: bool) -> Handshakes:
-        """The queue of this process' blocking connections, or else that of this thread's event loop."""
+        """Return the handshake queue for a connection.
+
+        All blocking connections of a process share one queue. Each event loop thread has its own.
+        """
         key = os.getpid(), 0 if is_blocking else threading.get_ident()
         return self._handshakes.get(key) or self._handshakes.setdefault(key, Handshakes())
 
     @property
     def node_in_use(self) -> KnownNode:
-        """The node for all connections. It stays the same until it fails.
+        """The node that all connections use. It stays the same until it fails.
 
-        The next is one that has just restarted, because a rolling restart is done with it. Otherwise
-        it is the first that has never failed, or the one whose last failure is oldest.
+        As the next node, prefer one that has just restarted, because a rolling restart will not
+        stop it again. Otherwise take the first that has never failed, or the one whose last failure
+        is oldest.
         """
         chosen = self._chosen
         if chosen is None or chosen[0].failed_s != chosen[1] or chosen[0] not in self.nodes:
@@ -100,7 +109,11 @@ class KnownCluster:
         return chosen[0]
 
     def best_node(self, rounds: Callable[[KnownNode], int] = lambda _: 0) -> KnownNode:
-        """The node in use, unless it is silent, or has had more ``rounds`` of a connection's search."""
+        """Return the node that a connection should try next.
+
+        That is the node in use, unless it is silent or this connection has tried it more often than
+        another node. ``rounds`` returns how often the connection has tried a node.
+        """
         in_use = self.node_in_use
         return min(
             self.nodes,
@@ -118,36 +131,38 @@ class KnownCluster:
         return node in self.given
 
     def on_misrouted(self, node: KnownNode) -> None:
-        """Two connections to this address have reached different nodes."""
+        """Note that this address leads to several nodes. Only discovery acts on that."""
 
     def check_id(self, node: KnownNode, cluster_id: str) -> None:
-        """Raise a LinkError if a node names another cluster than the first one did."""
+        """Raise a LinkError if the node's cluster id differs from the first one seen."""
         if self.id not in (None, cluster_id):
             raise LinkError(
                 f"{node} belongs to another cluster now (if yours was rebuilt or restored, restart"
                 " this process)"
             )
-        if self.id is None:  # another URL may name the same cluster
+        if self.id is None:  # share the abandoned writes with other URLs for the same cluster
             self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id
 
     def is_replaced_by(self, cluster_id: str, answers: Mapping[KnownNode, str | None]) -> bool:
-        """Whether the cluster was rebuilt at the same addresses, going by ``Outage.cluster_ids``.
+        """Whether the cluster ``cluster_id`` has replaced ours at the same addresses.
 
-        A single reused address of three is not enough, even while the other two are down.
+        ``answers`` has the cluster id that each node reported. At least half of the given addresses
+        must report the new id, and no node anything else. So one reused address of three is not
+        enough, even while the other two are down.
         """
         count = sum(answers.get(node) == cluster_id for node in self.given)
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
 
 
 def cluster_id_of(token: bytes) -> str:
-    """The cluster whose node has given a connection this token."""
+    """Return the cluster id, which is the first part of a connection's token."""
     return token.partition(b":")[0].decode(errors="replace")
 
 
 _nodes: Final[dict[Address, KnownNode]] = {}
 _clusters: Final[dict[tuple[Address, ...], KnownCluster]] = {}
-_abandoned: Final[dict[str, dict[int, int]]] = {}  # by cluster id
+_abandoned: Final[dict[str, dict[int, int]]] = {}  # abandoned writes, by cluster id
 
 
 def shared_node(address: Address) -> KnownNode:
@@ -162,7 +177,7 @@ def shared_cluster(host: str, port: int | str, others: str | Iterable[str]) -> K
 
 
 def _after_fork() -> None:
-    """Leave the parent's sockets and sessions to the parent."""
+    """In a forked child, stop using the parent's sockets and sessions."""
     for node in _nodes.values():
         node.drop_connections()
         node.detector.after_fork()
@@ -182,7 +197,7 @@ def parse_nodes(nodes: str | Iterable[str]) -> list[Address]:
         if all(re.fullmatch("[^/?#@]+", each) for each in hosts):
             urls = [f"redis://{each}" for each in hosts]
             return [each.address for each in read_endpoints(urls, is_lenient=True)]
-    # Not quoted: after a mistake in a URL, the text may be part of a password.
+    # The message does not quote the input, because in a malformed URL it may be part of a password.
     raise ValueError("give each node as host, host:port or [IPv6 address]:port")
 
 
@@ -198,8 +213,9 @@ def split_url(url: str) -> tuple[str, list[str]]:
     surroundings = set()
     for each in urls:
         if (match := _URL.fullmatch(each)) is None:
-            return url, []  # redis-py says what is wrong with it
-        # redis-py would ignore the rest, and the database.
+            return url, []  # let redis-py report what is wrong with the URL
+        # Refuse further nodes after the path. redis-py would silently ignore them, and the database
+        # too.
         if re.match(r"//|[^?#]*[,;]|.*[,\s]rediss?://", match[3]):
             raise ValueError("name all nodes in one URL, as in redis://a:6379,b:6379,c:6379/0")
         hosts += re.split("[,;]", match[2])
@@ -213,6 +229,6 @@ def split_url(url: str) -> tuple[str, list[str]]:
     return before + hosts[0] + after, hosts[1:]
 
 
-# The released names.
+# Aliases under which earlier releases published these classes.
 Node = KnownNode
 Cluster = KnownCluster

@@ -30,8 +30,8 @@ class Deadline:
     """The end of a caller's timeout, on the clock of ``now_s``."""
 
     at_s: float
-    # A poll leaves the connection open when its time is up. It lets a connection attempt finish,
-    # or short polls would never get through a failover.
+    # True for a poll, which leaves the connection open when its time is up. A poll also lets a
+    # connection attempt finish, because otherwise short polls would never get through a failover.
     is_poll: bool = False
 
     @classmethod
@@ -47,7 +47,7 @@ class Deadline:
         return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
-        """The deadline of a connection attempt."""
+        """Return the deadline for a connection attempt. A poll's deadline does not limit that."""
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:
@@ -60,28 +60,28 @@ class Outage:
 
     def __init__(self, cluster: KnownCluster) -> None:
         self.last_failure: LinkError | None = None
-        self.refusal: RefusedError | None = None  # the last one
-        # By the last attempt at each node that has answered. None: it did not serve.
+        self.refusal: RefusedError | None = None  # the most recent refusal
+        # The cluster id that each node reported at the last attempt, or None if it answered but
+        # could not serve.
         self.cluster_ids: dict[KnownNode, str | None] = {}
-        self.has_logged_in = False  # at some node with data
+        self.has_logged_in = False  # whether any node with data has accepted the login
         self.dead_connections = 0
-        self.timeouts: Counter[KnownNode] = Counter()  # of handshakes
-        self.question: Silence | None = (
-            None  # that the detector is to answer before the next attempt
-        )
+        self.timeouts: Counter[KnownNode] = Counter()  # how many handshakes timed out at each node
+        # A question that the detector should answer before the next attempt.
+        self.question: Silence | None = None
         self._cluster = cluster
         self._failures: Counter[KnownNode] = Counter()
-        self._refusals: Counter[KnownNode] = Counter()  # and verdicts
+        self._refusals: Counter[KnownNode] = Counter()  # verdicts count as refusals too
         self._elapsed_s = self._wait_s = 0.0
         self._wait_began_s = now_s()
 
     @property
     def elapsed_s(self) -> float:
-        """The duration so far, without the time in which the client did not run."""
+        """How long the outage has lasted, not counting time in which this process was paused."""
         return self._elapsed_s + min(now_s() - self._wait_began_s, longest_wait_s(self._wait_s))
 
     def begin_wait(self, timeout_s: float) -> None:
-        """Count the time from now on as that of a wait with this timeout."""
+        """Note that a wait begins, so that ``elapsed_s`` can discount a pause that overruns it."""
         self._elapsed_s, self._wait_s, self._wait_began_s = self.elapsed_s, timeout_s, now_s()
 
     def add(self, node: KnownNode, failure: LinkError, *, is_refusal: bool = False) -> None:
@@ -93,17 +93,21 @@ class Outage:
             self._refusals[node] += 1
 
     def rounds(self, node: KnownNode) -> int:
-        """How often this connection's search is through with a node.
+        """Return how many times this node counts as tried. The search prefers the lowest count.
 
-        One broken connection says nothing about its node, but two say something about the way there.
-        A handshake that times out at a node which is not silent has probably waited in its queue.
+        A refusal counts at once. It takes two broken connections, because one alone says nothing
+        about the node or the route to it. It takes four handshake timeouts, because a handshake
+        with a live node has probably just waited in its queue.
         """
         refusals, timeouts = self._refusals[node], self.timeouts[node]
         breaks = self._failures[node] - refusals - timeouts
         return refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
 
     def is_move_to(self, node: KnownNode) -> bool:
-        """Whether the connection has failed elsewhere, and at this node only by a timeout, if at all."""
+        """Whether connecting to ``node`` is a move away from another node that has failed.
+
+        That is so if the connection has failed elsewhere, and ``node`` has had at most timeouts.
+        """
         return self._failures.total() > self._failures[node] == self.timeouts[node]
 
     @property

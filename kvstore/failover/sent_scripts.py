@@ -1,10 +1,11 @@
 """The scripts that a connection has sent, which a failover gives to the next node.
 
-With Redis, a script from EVAL is known for as long as the connection lasts, so ioredis sends each
-only once. Here only the node that got it, and the primary, cache it.
+Redis caches a script from EVAL for at least as long as the connection lasts, so ioredis sends each
+script only once. In a KV Store cluster, only the node that received the script and the primary
+cache it.
 
-Rule 1: a script is recorded when it is sent. A resumed batch may replay the reply to its EVAL,
-and then the new node never sees the text.
+Rule 1: a script is recorded when it is sent, not when it is answered. After a failover the new node
+may only replay the saved reply to EVAL, and so never cache the script.
 Rule 2: memory is bounded, for a connection and for the process. Beyond that, the least recently
 used scripts are forgotten.
 """
@@ -19,7 +20,7 @@ from weakref import WeakValueDictionary
 
 from kvstore.failover.commands import Request, first_argument, parse_request
 
-CONNECTION_SCRIPTS_MAX: Final = 500  # as many as Redis 7.4 keeps for all of them
+CONNECTION_SCRIPTS_MAX: Final = 500  # as many as Redis 7.4 caches for all its clients
 CONNECTION_SCRIPTS_BYTES_MAX: Final = 4 * 1024 * 1024
 PROCESS_SCRIPTS_BYTES_MAX: Final = 32 * 1024 * 1024
 _OVERHEAD_BYTES: Final = 400
@@ -40,7 +41,8 @@ class _Script:
         _Script.total_bytes += self.size_bytes
 
     def __del__(self) -> None:
-        type(self).total_bytes -= getattr(self, "size_bytes", 0)  # unless it was interrupted
+        # unset if __init__ was interrupted
+        type(self).total_bytes -= getattr(self, "size_bytes", 0)
 
 
 class SentScripts:
@@ -63,18 +65,18 @@ class SentScripts:
         return {sha: script.text for sha, script in self._scripts.items()}
 
     def record(self, request: Request) -> None:
-        """Note the script that a request of SCRIPTING sends or uses."""
+        """Record the script that a scripting command sends, or mark it as recently used."""
         name, data = request
         if name in _BY_SHA:
             if self._scripts and (sha := first_argument(data)) in self._scripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        elif first_argument(data) == b"load":  # within MULTI, it is not replicated
+        elif first_argument(data) == b"load":  # SCRIPT LOAD inside MULTI is not replicated
             self._add(*parse_request(data, 0, 3)[0][2:])
 
     def on_success(self, script_request: Request, in_flight: Iterable[Request]) -> None:
-        """After SCRIPT FLUSH, keep only the scripts of the requests that follow it."""
+        """Handle a successful SCRIPT command. After FLUSH, keep only the scripts in flight."""
         if first_argument(script_request[1]) == b"flush":
             self._scripts.clear()
             self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
@@ -89,7 +91,7 @@ class SentScripts:
         )
 
     def _add(self, text: bytes | None = None) -> None:
-        if text is None:  # the node refuses the request
+        if text is None:  # the script is missing, so the node will refuse the request
             return
         scripts = self._scripts
         sha = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
@@ -111,9 +113,10 @@ class SentScripts:
 
 
 def may_publish(request: Request) -> bool:
-    """Whether a request runs a script that names PUBLISH, as far as this process has sent its text.
+    """Whether a request runs a script whose text contains "publish".
 
-    If such a script writes nothing, no session keeps it from running twice.
+    Such a script may run twice if it is resumed, because the session only deduplicates scripts that
+    write. For EVALSHA, this can only tell if this process has sent the script's text.
     """
     name, data = request
     if name in _BY_SHA:

@@ -2,11 +2,13 @@
 
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
 Rule 2: a request is kept until its reply is read, so that another node can resume its batch.
-Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment,
-or the driver has given up on that. If the caller does not get it after all, the driver returns it: see ``Pop``.
-Rule 4: the timeout of a blocking request does not start again when the request is sent again.
-Rule 5: a write that was abandoned in flight is fenced before this process writes or reads a key.
-Otherwise a node that hung could execute it when it wakes, and undo a later write or disprove a read.
+Rule 3: the caller gets the element of a blocking pop only after the cluster has committed its ONCE
+ACK, or the driver has given up waiting for that. If the element then fails to reach the caller, the
+driver returns it to the cluster: see ``Pop``.
+Rule 4: the timeout of a blocking request does not restart when the request is sent again.
+Rule 5: a write is *abandoned* if its connection is closed before the reply. It is fenced before this
+process reads or writes another key. Otherwise a node that hung could execute it on waking, and so
+overwrite a later write or contradict a later read.
 """
 
 from __future__ import annotations
@@ -54,13 +56,15 @@ from kvstore.protocol.limits import (
 
 ID_LIMIT: Final = 2**62
 
-_TIMEOUT_PRECISION_S: Final = 0.01  # after a shorter wait, a blocking request is sent as it is
+# A blocking request that has waited less than this is sent with its original timeout.
+_TIMEOUT_PRECISION_S: Final = 0.01
 
 HELLO: Final = pack(b"ONCE", b"HELLO")
 FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
-# id, number, count. Fixed widths make it one formatting step.
+# The header ONCE BATCH <session id> <batch number> <count>. The numbers have fixed widths, so one
+# formatting step builds it.
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
-ACK: Final = b"once ack"  # the names of the caller's requests are in upper case
+ACK: Final = b"once ack"  # lower case, so it cannot equal the name of a caller's request
 FENCE: Final = b"once fence"
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
 _WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
@@ -73,17 +77,18 @@ PENDING: Final = object()
 
 
 class Pop:
-    """One element that a blocking pop has taken, and the requests that return it to the cluster.
+    """An element that a blocking pop has taken, with the request that can put it back.
 
-    The cluster keeps an acknowledged element until its session's next batch. So a session is not
-    used while its last ``Pop`` object is alive. An unused session expires, unless ``renewal`` is sent.
+    The cluster can put an acknowledged element back (ONCE NACK) only until the session's next
+    batch. So a session is not reused while its last ``Pop`` object is alive. Sending ``renewal``
+    keeps that unused session from expiring.
     """
 
     __slots__ = ("__weakref__", "logins", "nack", "renewal")
 
     def __init__(self, logins: list[bytes], nack: bytes) -> None:
         self.logins, self.nack = logins, nack
-        self.renewal = b""  # known once the caller has the element
+        self.renewal = b""  # set when the caller gets the element
 
 
 class Session:
@@ -97,17 +102,18 @@ class Session:
     ) -> None:
         self._cluster, self._database = cluster, database
         self._make_pop = make_pop
-        self.pops: list[Pop] = []  # since the caller last began to send
+        self.pops: list[Pop] = []  # the pops of the caller's current pipeline
         self._last_pop: Callable[[], object] = _no_pop  # a weak reference
-        self._id = self._number = 0  # the session and its last batch; 0 until the first write
+        self._id = self._number = 0  # session id and last batch number; 0 until the first write
         self._pid = os.getpid()
         self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
-        self.batch_count = 0  # batches with a header, ever
-        self.sent_count = 0  # batches with or without one, but no fences
-        self.token = b""  # the node's name for the connection; nodes before 0.8.0 give none
-        self.writer_token = b""  # that of the last connection that has sent a write
-        self.is_logged_in = True  # if not, the node executes nothing, and takes no header
-        # They outlast ``close``: a pool's connection reconnects without its caller's knowledge.
+        self.batch_count = 0  # how many batches with a header were sent
+        self.sent_count = 0  # how many batches were sent, with or without a header, except fences
+        self.token = b""  # the node's id for this connection; empty with nodes before 0.8.0
+        self.writer_token = b""  # the token of the last connection that sent a write
+        self.is_logged_in = True  # before a login, the node accepts no batch header
+        # The scripts survive ``close``, because a pooled connection reconnects without its user
+        # noticing.
         self.scripts = SentScripts()
         self._clear()
 
@@ -117,23 +123,31 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
         self._batch_size = self._attempt = 0
         self._has_header = False
-        self.is_fenced = False  # all that was abandoned before the queued requests came
-        self._fencing: dict[int, int] = {}  # the batches of the last FENCE
-        self._popped: tuple[Request, Any, Pop] | None = None  # with its reply, until the ACK's
-        self._blocking: tuple[Request, float] | None = None  # the last one, and when it began
-        self.may_have_written = False  # since the caller last had all its replies
+        # Whether all writes that were abandoned before the queued requests arrived have been
+        # fenced.
+        self.is_fenced = False
+        self._fencing: dict[int, int] = {}  # the batches that the last ONCE FENCE named
+        # A blocking pop's request, reply and element, held back until its ONCE ACK is answered.
+        self._popped: tuple[Request, Any, Pop] | None = None
+        # The last blocking request, and when it began to wait.
+        self._blocking: tuple[Request, float] | None = None
+        self.may_have_written = False  # whether the caller's current pipeline has sent a write
         self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
-        self._awaits_message = False  # none has come since the last request
-        self.ticket_request = b""  # from a stopping node, until another has the subscriptions
+        self._awaits_message = False  # while streaming: nothing has arrived since the last request
+        # The request that resumes the subscriptions after a node's planned stop. It is kept until
+        # another node has accepted it.
+        self.ticket_request = b""
 
     def close(self) -> list[Pop]:
-        """Drop all requests and state, and return the element that the caller has yet to get.
+        """Drop all requests and state. Return the popped element that the caller did not get.
 
-        Another connection may reuse a session that is at rest.
+        A write in flight is recorded as abandoned. A session with nothing in flight is kept for
+        reuse by another connection.
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        # An exception may have come before the batch had its numbers, or during an earlier close.
+        # Check the id and the number too. They can be 0 with a write in flight, if an exception
+        # interrupted ``next_batch`` or an earlier ``close``.
         if is_own and self._id and self._number and self.has_write_in_flight:
             self._cluster.abandoned[self._id] = self._number
         elif is_own and self._id and not (popped or self.in_flight):
@@ -147,14 +161,14 @@ class Session:
         return idle
 
     def _choose_session(self) -> None:
-        """Take an idle session that holds no element, or else a new one."""
+        """Switch to an idle session whose last popped element is settled, or to a new session."""
         idle_sessions = self._cluster.idle_sessions
         if self._id:
             idle_sessions.appendleft(self._leave())
         self._last_pop = _no_pop
         with suppress(IndexError):
             while (idle := idle_sessions.pop()).pid != self._pid:
-                pass  # the parent goes on with it
+                pass  # discard sessions that belong to the parent process
             if idle.last_pop() is None:
                 self._number, self._id = idle.batch, idle.id
                 return
@@ -164,7 +178,7 @@ class Session:
     def on_hello(self, cluster_time_ns: int) -> None:
         self._clock_offset_ns = cluster_time_ns - now_ns()
         if self._pid != os.getpid() and not self.in_flight:
-            self._id, self._pid = 0, os.getpid()  # the parent goes on with its session
+            self._id, self._pid = 0, os.getpid()  # after a fork, the session stays with the parent
 
     def take_over_connection(self, other: Session) -> None:
         """Continue on the connection of another session, which has no reply due."""
@@ -189,12 +203,12 @@ class Session:
 
     @property
     def is_acknowledging(self) -> bool:
-        """Whether it holds an element whose ONCE ACK may or may not have been applied."""
+        """Whether a popped element is held back, waiting for the reply to its ONCE ACK."""
         return bool(self.in_flight) and self.in_flight[0][0] == ACK
 
     @property
     def _is_fencing(self) -> bool:
-        """Whether the request in flight is the session's own, and none of the caller's."""
+        """Whether the request in flight is an ONCE FENCE, which the caller did not submit."""
         return bool(self.in_flight) and self.in_flight[0][0] == FENCE
 
     @property
@@ -203,33 +217,37 @@ class Session:
 
     @property
     def answered_batch_count(self) -> int:
-        """Like ``batch_count``, without a batch of which no reply has been read."""
+        """The number of batches with a header for which at least one reply has been read."""
         return self.batch_count - (self._has_header and len(self.in_flight) == self._batch_size)
 
     @property
     def needs_fence(self) -> bool:
-        """Whether a queued request must wait until the abandoned writes are fenced.
+        """Whether a queued request must wait until the writes of closed connections are fenced.
 
-        After READONLY, reads may be stale anyway, and are answered even without a majority.
+        After READONLY, reads do not wait. They may be stale anyway, and must work without a
+        majority, which a fence needs.
         """
         exempt = NON_WRITING if self.state.is_readonly else KEYLESS
         return self.is_logged_in and any(name not in exempt for name, _ in self.queued)
 
     @property
     def is_safe_to_move(self) -> bool:
-        """Whether a move would neither repeat nor lose anything, even if the node has not failed."""
+        """Whether moving to another node would repeat and lose nothing, even if this one lives."""
         requests = chain(self.in_flight, self.state.transaction)
         is_harmed = any(is_harmed_by_a_move(each) or may_publish(each) for each in requests)
         return not (is_harmed or self.scripts.has_forgotten)
 
     @property
     def is_blocked(self) -> bool:
-        """Whether a healthy node may stay silent for long."""
+        """Whether silence is normal: nothing is in flight, or a blocking command is."""
         return not self.in_flight or self.in_flight[0][0] in BLOCKING
 
     @property
     def awaits_write(self) -> bool:
-        """Whether the node is about to answer a batch that may write. It is cheaper to wait for that."""
+        """Whether a prompt reply is due for a batch that may write.
+
+        Waiting for that reply is cheaper than resuming the batch on another node.
+        """
         return self._has_header and not self.is_blocked
 
     @property
@@ -247,13 +265,14 @@ class Session:
         """Queue the caller's requests."""
         if not (self.in_flight or self.queued):
             self.may_have_written, self.pops, self._blocking = False, [], None
-            if requests and requests[0][0] in BLOCKING:  # it may have to wait for a node first
+            # its timeout starts now, even without a node
+            if requests and requests[0][0] in BLOCKING:
                 self._blocking = requests[0], now_s()
         self.is_fenced &= not requests
         self.queued += requests
 
     def begin_streaming(self) -> None:
-        """Stop counting replies, for a caller that tells them from messages by itself."""
+        """Stop matching replies to requests. The caller tells replies from messages itself."""
         self.in_flight.clear()
         self.is_streaming = True
 
@@ -268,7 +287,7 @@ class Session:
             self._fencing = self._cluster.abandoned.copy()  # another thread may have emptied it
             if self._fencing:
                 return self._fence()
-        if len(self.queued) == 1:  # as most often
+        if len(self.queued) == 1:  # the common case
             self.in_flight.append(request := self.queued.pop())
             pieces, may_write = [request[1]], request[0] not in REPEATABLE
         else:
@@ -291,14 +310,14 @@ class Session:
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
 
     def _fence(self) -> bytes:
-        """ONCE FENCE for the batches in ``_fencing`` (rule 5)."""
+        """Put an ONCE FENCE for the abandoned batches in flight, and return its bytes."""
         numbers = (b"%d" % number for pair in self._fencing.items() for number in pair)
         self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
         self._has_header, self._attempt = False, 0
         return request[1]
 
     def _with_rest_of_timeout(self, request: Request) -> bytes:
-        """The data of a batch's last request (rule 4)."""
+        """Return the request's bytes. If it blocks, deduct the time it has already waited."""
         if self._blocking is None or self._blocking[0] is not request:
             self._blocking = request, now_s()
         waited_s = now_s() - self._blocking[1]
@@ -307,7 +326,7 @@ class Session:
         return with_rest_of_timeout(request, waited_s)
 
     def take_queued(self) -> bytes:
-        """All queued requests without a header. Their replies are not counted."""
+        """Remove all queued requests, and return them without a batch header or reply tracking."""
         data = b"".join([data for _, data in self.queued])
         self.queued.clear()
         return data
@@ -336,7 +355,10 @@ class Session:
         return self.state.record(request, reply)
 
     def end_ordinary_batch(self, count: int) -> bool:
-        """The fast path of ``on_reply``: take so many replies if they end the batch, and change no state."""
+        """The fast path of ``on_reply``: consume ``count`` replies at once, and return True.
+
+        Return False and do nothing unless they complete the batch, and no request changes state.
+        """
         in_flight = self.in_flight
         if count != len(in_flight) or self.state.transaction:
             return False
@@ -347,9 +369,9 @@ class Session:
         return True
 
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
-        # A node before version 0.10.0 can't fence. Its clients have never had this guarantee.
+        # A node before 0.10.0 does not know ONCE FENCE. Go on without the fence there.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
-            # A full disk or an ACL may refuse the fence, and allow reads.
+            # A full disk or an ACL may refuse the fence but still allow reads, so let reads go on.
             if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
                 self.is_fenced = True
                 return PENDING
@@ -378,11 +400,12 @@ class Session:
     def _on_ack_reply(self, ack: Request, is_ours: Any) -> Any:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
-            self.in_flight.appendleft(ack)  # it stands for the reply that is still due
+            self.in_flight.appendleft(ack)  # keep it in flight, as the caller's reply is still due
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, pop), self._popped = self._popped, None
         if is_ours:
-            # A fence of the ACK's own batch counts as a use of the session, but not as its next batch.
+            # Fencing the ACK's own batch keeps the session from expiring. It does not count as a
+            # new batch, so the element can still be put back.
             pop.renewal = pack(b"ONCE", b"FENCE", b"%d" % self._id, b"%d" % self._number)
             return reply
         self.queued.appendleft(request)  # the element was requeued meanwhile
@@ -391,9 +414,10 @@ class Session:
     # ---- On a new connection ----
 
     def transaction_batches(self) -> Iterator[tuple[bytes, int]]:
-        """The batches that reopen the transaction, each with its number of replies.
+        """Yield the batches that reopen an open MULTI, each with its number of replies.
 
-        They have no EXEC, so their made-up session is never opened.
+        They use a throwaway session id. They contain no EXEC, so the cluster never opens that
+        session.
         """
         requests = deque(self.state.transaction)
         while requests:
@@ -402,7 +426,10 @@ class Session:
             yield b"".join([_BATCH % (_new_id(), number, len(pieces)), *pieces]), len(pieces)
 
     def resume(self) -> bytes:
-        """ONCE RESUME with the unanswered requests. Empty if they can go into a new batch."""
+        """Return ONCE RESUME followed by the unanswered requests.
+
+        If no batch with a header is in flight, requeue the requests instead, and return b"".
+        """
         if not (self.in_flight and self._has_header):
             self.requeue()
             return b""
@@ -458,21 +485,25 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
         size_bytes += len(data)
         if name not in REPEATABLE:
             may_write = True
-        # What a blocked command got is replayed only if it is the last of its batch.
+        # A blocking command ends its batch, because the cluster can replay its result only if it is
+        # the last request of the batch.
         if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
             break
     return pieces, may_write
 
 
 def is_lasting_write(request: Request) -> bool:
-    """Whether a request may change keys for good. The cluster undoes a pop that nobody acknowledges."""
+    """Whether a request may change keys permanently.
+
+    A blocking pop does not count, because the cluster undoes it unless it is acknowledged.
+    """
     return not (request[0] in NON_WRITING or request[0] in _WAITS or _can_restart(request))
 
 
 def _can_restart(request: Request) -> bool:
     """Whether nothing is lost or applied twice if the request is executed again."""
     name, data = request
-    if name == b"XREADGROUP":  # entries that it has read stay pending
+    if name == b"XREADGROUP":  # without NOACK, the entries that it has read stay pending
         options = {argument.upper() for argument in unpack(data)[4:]}
         return b"BLOCK" in options and b"NOACK" not in options
     return name in REPEATABLE or name in BLOCKING_POPS

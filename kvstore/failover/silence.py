@@ -1,11 +1,13 @@
-"""``Silence``: why a connection is silent. Its request is slow, or the connection is dead. No I/O.
+"""``Silence``: finds out whether a silent connection is dead, or its request is just slow. No I/O.
 
-It is a connection's question to the failure detector. A probe asks what the node knows of each silent
-connection of this process, so a thousand blocked clients need no more probes than one.
+A ``Silence`` is a connection's question to the failure detector. One probe asks the node for a
+*report* on each silent connection of this process, so a thousand blocked clients need no more
+probes than one.
 
-Rule 1: a connection is dead if its node owes it nothing, twice in a row, while the client waits.
-A subscriber's is dead if its node has sent a message that does not arrive.
-Rule 2: every byte that arrives ends the silence.
+Rule 1: a connection is dead if the client waits for a reply, and the node reports twice in a row that
+it is executing nothing for it. A subscriber's connection is dead if the node has sent a message
+that does not arrive.
+Rule 2: any byte that arrives ends the silence.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import LinkError
 
-# A suspect connection asks again after half the timeout. Bytes in flight get a little less.
+# A connection that looks dead gets this fraction of the timeout for bytes in flight to arrive. It
+# is a little less than half, because the next probe comes after half the timeout.
 _GRACE_FACTOR: Final = 0.4
 
 
@@ -26,24 +29,24 @@ class Silence:
     """What the probes have said about one connection since a byte last arrived on it."""
 
     started_s: float
-    timeout_s: float  # the time between its questions
-    token: bytes = b""  # the node's name for the connection, if it has one
-    awaits_reply: bool = False  # a subscriber does not
-    needs_majority: bool = False  # a node that can't serve is a reason to leave
-    is_urgent: bool = False  # a request can't go on before the answer
-    backoff: int = 1  # multiplies the grace for bytes in flight
-    on_answer: Callable[[], None] | None = None  # is called by the detector
+    timeout_s: float  # the interval between probes for this connection
+    token: bytes = b""  # the node's id for the connection, if it has given one
+    awaits_reply: bool = False  # False for a subscriber that only waits for messages
+    needs_majority: bool = False  # whether to leave a node that is alive but cannot serve
+    is_urgent: bool = False  # a request waits for the answer, so probe without delay
+    backoff: int = 1  # multiplies the grace period for bytes in flight
+    on_answer: Callable[[], None] | None = None  # called when the detector has answered
 
     def __post_init__(self) -> None:
-        self.is_pending = False  # it was asked, and is not answered yet
-        self.is_answered = False  # at least once
-        self.node_failure: LinkError | None = None  # the probe has not reached the node
+        self.is_pending = False  # the detector was asked, and has not answered yet
+        self.is_answered = False  # the detector has answered at least once
+        self.node_failure: LinkError | None = None  # set if the probe could not reach the node
         self.has_report = False
         self.is_misrouted = False  # a load balancer has led a probe to another node
         self.is_dead = False
-        self.is_closed_on_purpose = False  # the node says that only to a proxy
+        self.is_closed_on_purpose = False  # as by CLIENT KILL; nodes report this only to a proxy
         self._changed_s = self.started_s
-        self._received_bytes: int | None = None  # by the node
+        self._received_bytes: int | None = None  # the node's count, from its last report
         self._suspect_since_s: float | None = None
 
     @property
@@ -52,7 +55,7 @@ class Silence:
 
     @property
     def question_due_s(self) -> float:
-        """When to ask next. If it is still pending then, an exception may have lost the question."""
+        """When to ask the detector again. A question still pending by then may have been lost."""
         return self._changed_s + self.timeout_s / (2 if self.is_suspect else 1)
 
     def on_asked(self) -> None:
@@ -65,7 +68,7 @@ class Silence:
             self.on_answer()
 
     def add(self, report: list[int] | bytes | None, asked_s: float) -> None:
-        """Take this connection's item of a reply to ONCE PROBE."""
+        """Process the node's report on this connection, from the reply to ONCE PROBE."""
         if report is None:
             self.is_misrouted = True
             return
@@ -73,7 +76,7 @@ class Silence:
         if isinstance(report, bytes):
             self.is_dead = self.is_closed_on_purpose = True
             return
-        if not report:  # the node has closed the connection, and that news was lost
+        if not report:  # the node has closed the connection, but the close has not arrived
             self._suspect()
             return
         is_executing, received_bytes, _, push_age_ms = report

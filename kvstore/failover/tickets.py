@@ -1,7 +1,8 @@
-"""The ticket with which a subscriber continues at another node, when its own stops as planned. No I/O.
+"""Tickets, which let a subscriber continue on another node after a planned stop. No I/O.
 
-The stopping node ends the messages with an error reply that has the ticket. To the client, the ticket
-is an opaque word. ``kvstore/feeds/handover.py`` has the nodes' side.
+The stopping node ends the subscriber's messages with an error reply that contains the ticket. The
+client treats the ticket as an opaque string, and presents it to the next node.
+``kvstore/feeds/handover.py`` has the nodes' side.
 """
 
 from __future__ import annotations

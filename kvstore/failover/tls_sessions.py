@@ -10,7 +10,10 @@ from typing import Any
 
 @dataclass(eq=False)
 class NodeContext:
-    """Stands in for the context towards one node: asyncio can't be given a session."""
+    """Wraps an SSLContext so that connections to one node resume its last TLS session.
+
+    The wrapper is needed because asyncio has no parameter for a TLS session.
+    """
 
     context: ssl.SSLContext
     session: ssl.SSLSession | None = None
@@ -22,7 +25,10 @@ class NodeContext:
         return self.context.wrap_bio(incoming, outgoing, session=self.session, **options)
 
     def keep_session(self, connection: ssl.SSLSocket | ssl.SSLObject | None) -> None:
-        """Take the session of a full handshake. Its ticket comes with the first reply."""
+        """Save the TLS session of a full handshake for later connections.
+
+        Call this after the first reply, because the session ticket arrives with it.
+        """
         if (
             connection is None
             or connection.session_reused
@@ -34,7 +40,7 @@ class NodeContext:
 
 
 class SharedContext:
-    """A context, and a session for each address. New TLS files need a new one."""
+    """An SSLContext, and a TLS session for each address. Replace it if the TLS files change."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._context = context
