@@ -2,14 +2,43 @@
 
     kv-proxy --endpoints a:6379,b:6379,c:6379      # the application uses redis://127.0.0.1
 
-It holds no data, and drives ``kvstore/failover/`` on one asyncio event loop. docs/adr/0047 has the
-reasons. It imports only the standard library and what ``packaging/client`` ships.
+**The problem.** An ordinary Redis library talks to one server. When that node fails, the
+application gets errors, or retries and writes twice. ``kvstore.redis`` solves this for Python only,
+and a port to every language would repeat the hardest code of the project.
 
-In reading order: ``client.py`` takes an application's requests from ``request_scanner.py``.
-``upstream.py`` sends them to a node through ``node_socket.py``, and ``relay.py`` passes on the replies
-that ``reply_scanner.py`` finds. ``watchdog.py`` looks after the connections in ``watch_list.py``.
-``special_requests.py``, ``subscriptions.py`` and ``pops.py`` have what can't simply be passed on.
-``server.py`` listens and stops, and ``shared.py`` has what all connections share.
+**The design.** The proxy runs beside the application, holds no data, and drives
+``kvstore/failover/`` on one asyncio event loop. Read that package's docstring first: it explains
+batches, fences and verdicts. Each connection of an application is a *client* (``ProxyClient``).
+Each client has an *upstream* (``Upstream``), its own connection to a node. So users, databases,
+WATCH and blocking commands need no emulation. Requests and replies are passed on undecoded. When a
+node fails, the upstream moves to another node and resumes its batch, while the client's connection
+stays open (ADR 47).
 
-With ``--pool``, clients borrow their connections to nodes: begin in ``pool.py``.
+Libraries draw conclusions from how a single Redis behaves, and the proxy keeps those true (ADR 56).
+It closes a connection that may have missed a message, so that the library subscribes again. If a
+client disconnects with a write in flight, the *write barrier* holds back later requests until that
+write is answered or fenced. If the element of a blocking pop does not reach its client, the proxy
+puts it back.
+
+With ``--pool``, clients borrow their connections to nodes, so that far fewer connections have to
+move after a failure (ADR 67). ``pool.py`` explains that.
+
+**An example.** A PHP application sends INCR. Its ``ProxyClient`` finds the end of the request, and
+its ``Upstream`` sends it to node A in a batch. A hangs. The watchdog sees that the upstream is
+silent, and asks the failure detector, which finds that A has failed. The upstream connects to node
+B, replays the application's AUTH and SELECT, and resumes the batch. B returns the saved reply if
+the INCR was committed, and executes it otherwise. The application gets one reply on the same
+socket, a little late.
+
+In reading order:
+
+- ``client.py`` reads an application's requests, which ``request_scanner.py`` splits.
+- ``upstream.py`` sends them to a node through ``node_socket.py``.
+- ``relay.py`` passes on the replies, which ``reply_scanner.py`` splits.
+- ``watchdog.py`` is the one timer, which checks the connections in ``watch_list.py``.
+- ``special_requests.py``, ``subscriptions.py`` and ``pops.py`` handle the requests that cannot
+  simply be passed on. ``write_barrier.py`` orders the writes of clients that have left.
+- ``server.py`` listens and stops, and ``shared.py`` has the state that all connections share.
+
+The proxy imports only the standard library and the modules that ``packaging/client`` ships.
 """

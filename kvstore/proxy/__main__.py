@@ -7,7 +7,8 @@ from kvstore.proxy.signals import OTHER_SIGNALS
 
 
 def main() -> int:
-    # Before the imports, which are most of the start. The event loop unblocks them.
+    # Block these signals before the imports, which take most of the startup time. They are
+    # unblocked once the event loop has handlers for them.
     signal.pthread_sigmask(signal.SIG_BLOCK, OTHER_SIGNALS)
     from kvstore.proxy.command_line import main as run
 

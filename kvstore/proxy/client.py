@@ -1,20 +1,23 @@
 """``ProxyClient``: an application's connection to the proxy.
 
-Its bytes wait in ``_input``, then as requests in ``_backlog``, then in the session of its
-``Upstream``. ``_advance`` moves them on after each event. ``client_states.py`` has its states.
+The application's bytes wait in ``_input``, then as parsed requests in ``_backlog``, and then in the
+session of the ``Upstream``. ``_advance`` moves them along after each event. ``client_states.py``
+has the states of a client.
 
-Rule 1: while the application does not read, neither does the proxy read from the node.
-Rule 2: most libraries send a whole pipeline before they read a reply. So the proxy then reads ahead,
-within a budget for all clients. It also does while the node is silent, to see if the client leaves.
-Otherwise it reads only as fast as the node answers.
+Rule 1: while the application does not read its replies, the proxy does not read from the node.
+Rule 2: normally the proxy reads requests only as fast as the node answers. It reads ahead, within
+a budget for all clients, in two cases. One is an application that does not read, because most
+libraries send a whole pipeline before they read a reply. The other is a silent node, because the
+proxy has to notice if the client disconnects.
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
-Rule 4: a client that has closed its side still gets the replies that are due. But nothing blocks or
-is resumed on its behalf: it may have timed out, and sent the requests again. Other clients'
-requests wait for its writes: see ``write_barrier.py``.
-Rule 5: when the proxy gives up or stops, it answers the whole pipeline. After a close in the middle, a
-library would send all of it again.
-Rule 6: ``kvstore/system/keepalive.py`` says when a client is gone. One that stalls in the middle of a request
-or a reply has STALL_S, as at a node. Messages and popped elements have no such limit.
+Rule 4: a client that has closed its side still gets the replies that are due. But its requests do
+not block and are not resumed on another node, because it may have timed out and sent them again.
+Other clients' requests wait for its writes: see ``write_barrier.py``.
+Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
+a library would send the whole pipeline again.
+Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stalls in
+the middle of a request or a reply is closed after STALL_S, as at a node. That limit does not apply
+while it is behind with pub/sub messages, or a popped element is on its way.
 """
 
 from __future__ import annotations
@@ -57,13 +60,18 @@ from kvstore.system.keepalive import (
     probe_seldom,
 )
 
-INPUT_BYTES_MAX: Final = 128 * 1024  # that wait unparsed, unless it reads ahead
-READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024  # one client may take as much as it leaves free
-LINGER_S: Final = 2.0  # for the last replies to be read, or the last requests to find a node
-PIPELINE_END_S: Final = 5.0  # for the rest of a pipeline to arrive, if the connection has to end
-_CHUNK_BYTES: Final = 64  # what a chunk of input, or a request, takes beside its data
+INPUT_BYTES_MAX: Final = 128 * 1024  # a client's unparsed input, unless the proxy reads ahead
+# The read-ahead budget for all clients. One client may buffer only as much as remains free, so at
+# most half of it.
+READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024
+# How long a closing connection waits for its last replies to be read, or for its last requests to
+# find a node.
+LINGER_S: Final = 2.0
+# How long a connection that has to end waits for the rest of the current pipeline.
+PIPELINE_END_S: Final = 5.0
+_CHUNK_BYTES: Final = 64  # the memory overhead of one chunk of input or one request
 _POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its host"
-_NAME: Final = itemgetter(0)  # of a request
+_NAME: Final = itemgetter(0)  # gets the command name of a request
 
 
 class ProxyClient(asyncio.Protocol):
@@ -77,19 +85,26 @@ class ProxyClient(asyncio.Protocol):
         self._input: deque[bytes] = deque()
         self._input_bytes = 0
         self._backlog: deque[Request] = deque()
-        self._queued_bytes = 0  # parsed since the session last had nothing queued
+        self._queued_bytes = 0  # bytes parsed since the session's queue was last empty
         self._deliveries = Deliveries()
         self._transit_watch = TransitWatch()
-        # A request may take the fast path, and a reply leaves nothing else to do.
+        # True while the fast path applies: requests can go straight to the upstream, and replies
+        # straight to the application.
         self._is_ordinary = False
-        self._is_output_full = False  # the socket does not take all that was written
+        self._is_output_full = False  # the socket has not accepted all that was written
         self._state, self._opened_s = OPEN, now_s()
-        self._ending_s = 0.0  # when it left that state
+        self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
-        self._written_at_eof = 0, 0  # at the last check, and in how many checks that has grown
-        self._host_checked_s: float | None = None  # None until it first blocks
-        self._refusal: tuple[bytes, float] | None = None  # for each request, until when (rule 5)
-        self._progress: tuple[int, float] | None = None  # a count of bytes, and since when
+        # After EOF: the bytes written up to the last check, and how many checks have seen that
+        # number grow.
+        self._written_at_eof = 0, 0
+        # When the client's host was last checked. None until the client sends a blocking command.
+        self._host_checked_s: float | None = None
+        # Set after the upstream has given up: the error for each remaining request of the pipeline,
+        # and until when to keep answering with it.
+        self._refusal: tuple[bytes, float] | None = None
+        # bytes transferred, and when that last changed
+        self._progress: tuple[int, float] | None = None
         self._received_bytes = 0
         transport.set_protocol(self)
         transport.set_write_buffer_limits(0)
@@ -159,7 +174,7 @@ class ProxyClient(asyncio.Protocol):
             self._regulate_reading()
 
     def _step(self) -> bool:
-        """Send or parse something. Returns False if all has to wait."""
+        """Send or parse some requests. Return False if nothing can be done now."""
         backlog = self._backlog
         if not backlog:
             return self._parse()
@@ -198,7 +213,7 @@ class ProxyClient(asyncio.Protocol):
         if self._scanner.error is not None:
             return False
         if self._scanner.announced_bytes > self._request_limit_bytes():
-            self.upstream.connect()  # to learn the limit
+            self.upstream.connect()  # the node's greeting may raise the limit
             return False
         if not self._input or (
             self._queued_bytes >= SESSION_BATCH_FULL_BYTES and self.upstream.session.queued
@@ -217,7 +232,10 @@ class ProxyClient(asyncio.Protocol):
         return limit_bytes if is_logged_in else min(limit_bytes, UNAUTHENTICATED_BYTES_MAX)
 
     def _protocol_error(self) -> str | None:
-        """The error that ends the connection once all earlier requests are answered (rule 3)."""
+        """Return the error for a malformed or oversized request, if there is one.
+
+        It ends the connection once all earlier requests are answered.
+        """
         limit_bytes = self._request_limit_bytes()
         if self._scanner.announced_bytes > limit_bytes and self.upstream.is_ready:
             is_logged_in = self.upstream.session.is_logged_in
@@ -230,7 +248,10 @@ class ProxyClient(asyncio.Protocol):
         self._shared.input_bytes += added_bytes
 
     def _regulate_reading(self) -> None:
-        """Rule 2."""
+        """Pause or resume reading from the application, depending on how much input waits.
+
+        The limit is higher while the application does not read or the node is silent (rule 2).
+        """
         limit_bytes = INPUT_BYTES_MAX
         upstream = self.upstream
         is_stuck = self._is_output_full or (
@@ -244,7 +265,7 @@ class ProxyClient(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _waited_s(self, time_s: float) -> float:
-        """For how long the node has been silent, or the barrier has held its write."""
+        """Return how long the client has waited at the write barrier, or for a silent node."""
         held_s = self._writer.held_s
         return self.upstream.silent_s(time_s) if held_s is None else time_s - held_s
 
@@ -267,7 +288,9 @@ class ProxyClient(asyncio.Protocol):
     def _write(self, data: bytes) -> None:
         if data:
             self._transport.write(data)
-            if self._is_ordinary or not self._transport.is_closing():  # else no pop in it was sent
+            # A closing transport discards the data. Do not count it then, or a popped element in it
+            # would pass for delivered.
+            if self._is_ordinary or not self._transport.is_closing():
                 self._deliveries.written_bytes += len(data)
 
     def pause_writing(self) -> None:
@@ -281,19 +304,21 @@ class ProxyClient(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_output_full = False
         self.upstream.set_reading(True)
-        # Not at once: asyncio's transport is not ready to be closed here.
+        # Defer this, because ``_advance`` may close the transport, which asyncio does not allow
+        # here.
         asyncio.get_running_loop().call_soon(self._advance)
 
     def _undelivered_bytes(self, error: BaseException | None = None) -> int:
-        """How much of the output has certainly not reached the application's host."""
-        # asyncio empties its buffer before ``connection_lost``. One that was full had a byte at least.
+        """Return how many bytes of the output have certainly not reached the application's host."""
+        # asyncio empties its buffer before it calls ``connection_lost``. If the output was full, at
+        # least one byte was still in that buffer.
         buffered_bytes = self._transport.get_write_buffer_size() or int(self._is_output_full)
         return buffered_bytes + unacknowledged_bytes(self._socket, error)
 
     # ---- The end ----
 
     def end_input(self) -> None:
-        """Take no further pipeline, and close when the requests that have arrived are answered."""
+        """Accept no further pipeline, and close once the received requests are answered."""
         time_s = now_s()
         if self._state is OPEN:
             self._transition("end")
@@ -311,13 +336,14 @@ class ProxyClient(asyncio.Protocol):
     def stop(self) -> None:
         """Like ``end_input``, but close as soon as the application's host has the replies.
 
-        A listener that is behind is not waited for: it would miss the later messages anyway.
+        Do not wait for a subscriber that is behind, because it would miss the later messages
+        anyway.
         """
         is_behind = self._is_output_full or bool(self._undelivered_bytes())
         is_overdue = self._state is not OPEN and now_s() >= self._ending_s + PROMPT_S
         if is_behind and is_overdue and self._only_listens:
             self._log_close("kv-proxy stops, and it is behind with its messages")
-            self._transport.abort()  # no reset: its host still gets what the kernel has
+            self._transport.abort()  # sends no reset, so the kernel still delivers its buffer
             return
         self.end_input()
         self._close_if_delivered()
@@ -328,13 +354,13 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether all that it has yet to read are messages, as far as the proxy knows."""
+        """Whether the client is only owed pushed messages, and no write's reply or popped element."""
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
     @property
     def is_slow_to_stop(self) -> bool:
-        """Whether it has waited for a node for a while, or is behind with its replies."""
+        """Whether stopping this client will take long, as it waits for a node or reads slowly."""
         session = self.upstream.session
         is_waiting = session.awaits_reply and self._waited_s(now_s()) >= PROMPT_S
         if self._only_listens or (is_waiting and self._is_blocked()):
@@ -347,7 +373,7 @@ class ProxyClient(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._is_at_eof = True
         self._watch()
-        self._settle_pops()  # its FIN acknowledges all that it has
+        self._settle_pops()  # the client's FIN also acknowledges all data that it has received
         upstream = self.upstream
         upstream.may_resume = False
         self._written_at_eof = self._deliveries.written_bytes, 0
@@ -365,7 +391,7 @@ class ProxyClient(asyncio.Protocol):
             self.abort()
         elif self._state is FINISHED:
             self._transport.close()
-        elif has_waited:  # it has timed out
+        elif has_waited:  # the client has given up waiting
             self._finish()
         else:
             self.end_input()
@@ -377,7 +403,7 @@ class ProxyClient(asyncio.Protocol):
         return bool(self._input) or any(map(is_lasting_write, requests))
 
     def _is_only_waiting(self) -> bool:
-        """Whether its next reply is that of a pop, which the cluster can give to another client."""
+        """Whether the client only waits for a blocking pop, which another client can get instead."""
         session = self.upstream.session
         return session.is_popping and (self._is_at_eof or session.is_blocked)
 
@@ -396,7 +422,7 @@ class ProxyClient(asyncio.Protocol):
         requeue(self._shared, self.upstream.close())
 
     def _finish(self, last_replies: bytes = b"") -> None:
-        """Let go of the node and all requests, and close once the replies are sent."""
+        """Close the upstream, drop all requests, and close once the replies are sent."""
         if self._state is FINISHED:
             return
         self._transition("finish")
@@ -419,13 +445,17 @@ class ProxyClient(asyncio.Protocol):
                 self._transport.abort()
 
     def abort(self) -> None:
-        """Close at once, with a reset, so that no unsent element arrives after all."""
+        """Close at once with a reset, so that an element that is requeued cannot also arrive."""
         with suppress(OSError):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._transport.abort()
 
     def close_at_exit(self) -> None:
-        """Close at once. If no node can take an element back, the kernel goes on sending it."""
+        """Close at once, because the proxy exits.
+
+        If no node could take an undelivered element back, close without a reset, so that the kernel
+        goes on sending it.
+        """
         if self._deliveries and not self._shared.is_ready:
             self._transport.abort()
         else:
@@ -446,19 +476,19 @@ class ProxyClient(asyncio.Protocol):
     # ---- For the watchdog ----
 
     def _watch(self) -> None:
-        """Have the watchdog visit this client, until it waits for nothing any more."""
+        """Put this client on the watchdog's list. It stays there while it needs checks."""
         if not self._is_lost:
             self._shared.watched.clients[self] = None
 
     @property
     def needs_checks(self) -> bool:
-        """Whether ``check`` may have something to do, now or later, even if no byte passes."""
+        """Whether ``check`` may have work to do, now or later, even without further traffic."""
         is_ending = self._state is not OPEN or self._refusal is not None
         has_output = self._is_output_full or self._deliveries or self._transit_watch.has_suspended
         return bool(is_ending or has_output or self._has_unsent_input() or self.upstream.is_waiting)
 
     def check(self, time_s: float) -> None:
-        """Close the connection if it has waited too long for the application (rules 4 and 6)."""
+        """Run the watchdog's periodic checks, and close the client if a time limit has passed."""
         upstream = self.upstream
         if self._state is ENDING:
             self.end_input()
@@ -484,7 +514,7 @@ class ProxyClient(asyncio.Protocol):
         self._check_deliveries(time_s)
 
     def _check_deliveries(self, time_s: float) -> None:
-        """Reset the connection if an element can't arrive, which returns it to its queue."""
+        """Reset the connection if a popped element cannot be delivered, so that it is requeued."""
         shared, deliveries = self._shared, self._deliveries
         if not deliveries:
             self._transit_watch.check(self._socket, shared.dead_host_s, is_in_transit=False)
@@ -499,11 +529,12 @@ class ProxyClient(asyncio.Protocol):
             self.close_at_exit()
         else:
             deliveries.renew_sessions(shared, undelivered_bytes, time_s)
-            if self._socket.family != socket.AF_UNIX:  # where only the close tells what was read
+            # On a Unix socket, only the close reveals whether the client has read the element.
+            if self._socket.family != socket.AF_UNIX:
                 deliveries.settle(undelivered_bytes)
 
     def _check_blocked_host(self, time_s: float) -> None:
-        """Keep a worker out of its queue while its host is silent, so that others get the jobs."""
+        """Withdraw a blocking pop while its client's host is silent, so others get the elements."""
         if self._host_checked_s is None:
             probe_often(self._socket, self._shared.dead_host_s)
         elif time_s < self._host_checked_s + PROBE_INTERVAL_S / 2:
@@ -526,20 +557,29 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _may_stall(self) -> bool:
-        """Whether it has yet to get a popped element, or is a subscriber that is behind."""
+        """Whether the stall limit is waived, for a popped element in transit or a slow subscriber."""
         if self._deliveries.is_in_transit(self._undelivered_bytes()):
             return True
         return self._is_output_full and self._state is OPEN and self.upstream.relay.is_subscriber
 
     def _check_is_reading(self) -> None:
-        """Tell a half-close from a close, after which the second write to the socket fails."""
+        """After EOF, find out whether the client has only half-closed and is still reading.
+
+        After a full close, the second write to the socket would fail. So a client that keeps
+        accepting writes is still there.
+        """
         (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
         self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
-        if self._written_at_eof[1] > 2:  # the first two may have come just before and after a check
+        # Require three writes, because the first two may have come just before and just after one
+        # check.
+        if self._written_at_eof[1] > 2:
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:
-        """Whether it waits for another client's write. WAIT waits only for the nodes."""
+        """Whether the request in flight blocks until another client writes.
+
+        WAIT counts only after EOF, because it waits for the nodes and not for another client.
+        """
         session = self.upstream.session
         if not session.in_flight or session.state.transaction:
             return False
@@ -547,7 +587,7 @@ class ProxyClient(asyncio.Protocol):
         return may_block(request) and (self._is_at_eof or not request[0].startswith(b"WAIT"))
 
     def _stalled_s(self, time_s: float) -> float:
-        """For how long no byte has passed, although it is the application's turn."""
+        """Return how long the application has neither sent nor read, while it was expected to."""
         is_own_turn = self._state is FINISHED or self._is_output_full
         if not is_own_turn and (self._input or self.upstream.session.awaits_reply):
             self._progress = None
@@ -559,11 +599,14 @@ class ProxyClient(asyncio.Protocol):
 
 
 def _remote_address(transport: asyncio.BaseTransport) -> str:
-    """The application's address if it is on another host, by a node's own rule; else empty."""
+    """Return the application's address if it is on another host, or else "".
+
+    The test for a local client is the same as at a node.
+    """
     there, here = (transport.get_extra_info(name) for name in ("peername", "sockname"))
     if not isinstance(here, tuple):  # a socket file
         return ""
-    if there is None:  # it has gone already, but its requests may still be read
+    if there is None:  # the client has disconnected, but its requests may still be read
         return "0.0.0.0:0"
     address = ipaddress.ip_address(there[0].partition("%")[0])
     address = getattr(address, "ipv4_mapped", None) or address
@@ -572,4 +615,4 @@ def _remote_address(transport: asyncio.BaseTransport) -> str:
     return f"[{address}]:{there[1]}" if address.version == 6 else f"{address}:{there[1]}"
 
 
-Client = ProxyClient  # the released name
+Client = ProxyClient  # an alias under which earlier releases published the class

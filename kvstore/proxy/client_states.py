@@ -8,12 +8,13 @@ from typing import Final
 
 
 class ClientState(IntEnum):
-    """How far the connection has got towards its end. It never goes back."""
+    """The stages of closing a client's connection. A client only moves forward through them."""
 
     OPEN = auto()
-    # The application, a missed message or SIGTERM ends it. Its pipeline may still be arriving.
+    # The connection has to end, because of EOF, a missed message or SIGTERM. The rest of the
+    # current pipeline is still accepted.
     ENDING = auto()
-    DRAINING = auto()  # it takes no more input, and answers the requests that have arrived
+    DRAINING = auto()  # no more input is accepted, but received requests are answered
     FINISHED = auto()  # all that is left is to close the socket
 
 

@@ -117,9 +117,10 @@ def _port(text: str) -> int:
 
 
 def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFiles | None]:
-    """The nodes, and the files for TLS if there are any. A flag wins over its variable.
+    """Return the cluster and its TLS files, if any. A flag overrides its variable.
 
-    The variables also serve the other tools, so what only those can use is ignored. Raises ValueError.
+    The other tools read the same environment variables, so a login or a database in them is ignored
+    and not refused. Raises ValueError.
     """
     is_flag = args.endpoints is not None
     name = "--endpoints" if is_flag else ENDPOINTS_VARIABLE
@@ -141,7 +142,8 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
         raise ValueError("--tls-key needs --tls-cert")
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
-    # Up to version 0.9.0, KV_TLS_CERT alone turned TLS on.
+    # A client certificate from the environment is kept even while TLS is off, in case a node
+    # demands TLS. Setups for 0.9.0 and earlier turn TLS on with KV_TLS_CERT alone.
     files = replace(files, is_on=bool(has_tls))
     return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 
@@ -223,7 +225,8 @@ async def _run(
         text = "%s has no effect: the proxy loads changed TLS files by itself (SIGTERM stops it)"
         loop.add_signal_handler(number, log.info, text, number.name)
     with ExitStack() as stack:
-        # Blocked again at the end, because closing the loop restores their default action.
+        # Block the signals again on exit, because closing the loop restores their default action,
+        # which kills the process.
         mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, OTHER_SIGNALS)
         stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         stack.callback(proxy.close_listeners)
@@ -236,7 +239,7 @@ async def _run(
 async def _listen(
     proxy: Proxy, args: argparse.Namespace, inherited: list[socket.socket], stack: ExitStack
 ) -> None:
-    """Open what the flags name and systemd has not passed. Raises ListenError."""
+    """Listen on the configured addresses, and on systemd's sockets. Raises ListenError."""
     health, places = HealthServer(proxy), [*map(_place, inherited)]
     files = [each.resolve() for each in places if isinstance(each, Path)]
     if args.port and args.port not in places:
@@ -248,7 +251,8 @@ async def _listen(
     if args.http_port and args.http_port not in places:
         server = await health.listen(args.http_host or args.host, args.http_port)
         stack.enter_context(closing(server))
-    # Last, so that a start that fails leaves the waiting connections to the next.
+    # Adopt systemd's sockets last. If the start fails before this, their waiting connections remain
+    # for the next process.
     for sock, place in zip(inherited, places, strict=True):
         if place == args.http_port:
             stack.enter_context(closing(await health.adopt(sock)))

@@ -1,7 +1,7 @@
 """ONCE PROXY: the first request on each connection to a node, and its reply. No I/O.
 
-It comes before any login, so another cluster gets no password. ``kvstore/server_commands/once_commands.py``
-has the node's side.
+It is sent before any login, so that a node of another cluster never gets a password.
+``kvstore/server_commands/once_commands.py`` has the node's side.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvstore.failover.nodes import KnownNode
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.timeouts import KEEPALIVE_S
 
-DEAD_HOST_S: Final = 2 * KEEPALIVE_S  # unless a node names another time
+DEAD_HOST_S: Final = 2 * KEEPALIVE_S  # the default, until a node reports its own value
 
 
 class Greeting(NamedTuple):
@@ -24,8 +24,8 @@ class Greeting(NamedTuple):
     request_bytes_max: int
     is_logged_in: bool
     is_serving: bool
-    dead_host_s: int  # twice its ``tcp-keepalive``
-    admits_newcomers: bool  # A new connection would have this one's user without a login.
+    dead_host_s: int  # how long a client's host may be silent: twice ``tcp-keepalive``
+    admits_newcomers: bool  # whether a new connection would get this user without a login
 
 
 def greeting_request(remote_address: str = "") -> bytes:
@@ -50,7 +50,9 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
             raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
         case ReplyError() if error_kind(reply) is not ErrorKind.UNKNOWN_SUBCOMMAND:
             raise reply
-        case ReplyError() if is_remote:  # the node would trust it as it trusts this host (G10)
+        # An old node cannot be told that the client is remote, and would trust it as it trusts the
+        # proxy's host (G10).
+        case ReplyError() if is_remote:
             raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")
         case ReplyError():
             return None
@@ -58,7 +60,7 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
 
 
 def is_login_error(error: LinkError) -> bool:
-    """Whether a node has answered that the client must log in, or can't."""
+    """Whether the node has demanded a login, or has refused one."""
     return isinstance(error, ReplyError) and str(error).startswith(
         ("NOAUTH", "WRONGPASS", "DENIED")
     )

@@ -1,7 +1,8 @@
 """The proxy's HTTP port: ``/livez``, ``/readyz`` and ``/metrics``.
 
-The event loop answers, so ``/livez`` shows that the loop runs. It says nothing about the cluster: to
-restart the proxy in an outage would only close its clients' connections.
+The event loop answers these requests, so ``/livez`` shows that the loop is running. It deliberately
+ignores the cluster, because restarting the proxy during an outage would only disconnect its
+clients.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class HealthServer:
         self._writers: list[asyncio.StreamWriter] = []  # the oldest first
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
-        """Raises ListenError."""
+        """Serve HTTP on this address. Raises ListenError."""
         try:
             return await asyncio.start_server(self._serve, host, port, limit=_HEAD_BYTES_MAX)
         except (OSError, UnicodeError) as error:
@@ -53,7 +54,8 @@ class HealthServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.append(writer)
-        if len(self._writers) > _CONNECTIONS_MAX:  # silent ones must not keep a probe out
+        # Drop the oldest connection, so that idle connections cannot lock out a health probe.
+        if len(self._writers) > _CONNECTIONS_MAX:
             self._writers.pop(0).transport.abort()
         ended = OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError
         with closing(writer), suppress(*ended):

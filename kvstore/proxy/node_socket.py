@@ -26,10 +26,11 @@ from kvstore.proxy.reply_scanner import ReplyScanner, decode
 
 log = logging.getLogger(__name__)
 
-# asyncio allocates this for each read, and keeps it for each TLS connection. Its default is 256 KiB.
+# The size of the buffer that asyncio allocates for each read. Its default is 256 KiB.
 READ_BYTES: Final = 64 * 1024
-_TLS_READ_BYTES: Final = 17 * 1024  # a record
-_OWN_REPLY_BYTES_MAX: Final = 16 * 1024 * 1024  # far more than any node sends
+_TLS_READ_BYTES: Final = 17 * 1024  # one TLS record; asyncio keeps such a buffer per connection
+# The limit for a reply to one of the proxy's own requests. It is far more than any node sends.
+_OWN_REPLY_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class FrameHandler(Protocol):
@@ -40,7 +41,7 @@ class FrameHandler(Protocol):
 
 
 class NodeSocket(asyncio.Protocol):
-    """A connection to a node. Its frames wait for ``read``, until a handler takes over."""
+    """A connection to a node. Frames are queued for ``read`` until a handler takes over."""
 
     def __init__(self, node: KnownNode, connector: Connector) -> None:
         self.node, self._connector = node, connector
@@ -48,13 +49,14 @@ class NodeSocket(asyncio.Protocol):
         self._handler: FrameHandler | None = None
         self._scanner = ReplyScanner()
         self._frames: deque[bytes] | None = deque()
-        # Whether a frame answers no request. ``read`` leaves those for the handler.
+        # Tells whether a frame is a pushed message. ``read`` skips those, and keeps them for the
+        # handler.
         self.is_message: Callable[[bytes], bool] | None = None
         self._messages: list[bytes] = []
         self._failure: LinkError | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._connecting: asyncio.Timeout | None = None
-        self._tls: ssl.SSLObject | None = None  # until the first reply
+        self._tls: ssl.SSLObject | None = None  # kept until the first reply, to save its session
 
     @property
     def is_new(self) -> bool:
@@ -65,18 +67,18 @@ class NodeSocket(asyncio.Protocol):
         return self._scanner.has_rest
 
     async def connect(self, timeout_s: float) -> None:
-        """Raises a LinkError."""
+        """Connect to the node. Raises a LinkError."""
         try:
             async with asyncio.timeout(timeout_s) as self._connecting:
                 self._transport = await self._connector.connect(self.node, lambda: self)
                 self._tls = self._transport.get_extra_info("ssl_object")
-        except (OSError, UnicodeError) as error:  # IDNA's, for a host name
+        except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             raise self._failure or self._failure_of(error) from None
         finally:
             self._connecting = None
 
     def interrupt(self, failure: LinkError) -> None:
-        """Make ``connect`` or ``read`` raise this now."""
+        """Make a pending ``connect`` or ``read`` raise ``failure`` at once."""
         if self._connecting is not None and not self._connecting.expired():
             self._connecting.reschedule(0)
         self._fail(failure)
@@ -88,14 +90,16 @@ class NodeSocket(asyncio.Protocol):
     def write(self, data: bytes | memoryview) -> None:
         """Send all of ``data``. After a failure, the next read fails."""
         if self._transport is not None and self._failure is None:
-            # asyncio slices what the socket does not take.
+            # asyncio slices off what the socket does not take. A memoryview keeps that from
+            # copying.
             self._transport.write(data if len(data) <= READ_BYTES else memoryview(data))
 
     async def read(self, timeout_s: float) -> Any:
         """The next reply, decoded. Raises a LinkError for an error reply, too."""
         assert self._frames is not None
         loop = asyncio.get_running_loop()
-        # Not ``asyncio.timeout``: bytes that have arrived while this process was stopped must count.
+        # Do not use ``asyncio.timeout``. If this process was paused, it would time out even though
+        # the reply has arrived meanwhile.
         if not self._frames and self._failure is None:
             self._waiter = loop.create_future()
             timer = loop.call_later(timeout_s, self._wake)
@@ -135,7 +139,7 @@ class NodeSocket(asyncio.Protocol):
         self._frames, self._handler = None, handler
 
     def take_back(self) -> None:
-        """Let frames wait for ``read`` again."""
+        """Remove the handler, so that frames are queued for ``read`` again."""
         self._frames, self._handler = deque(), None
 
     def set_reading(self, is_reading: bool) -> None:
@@ -143,7 +147,7 @@ class NodeSocket(asyncio.Protocol):
             (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
 
     def close(self) -> None:
-        """Close at once: a frozen node would never take what is unsent."""
+        """Close without flushing, because a frozen node would never accept the unsent data."""
         self._handler = None
         if self._transport is not None:
             self._transport.abort()
@@ -185,15 +189,15 @@ class NodeSocket(asyncio.Protocol):
 
 @dataclass(frozen=True)
 class TlsFiles:
-    """The files for TLS towards the nodes. Without an authority, those of the system are trusted."""
+    """The TLS files for connections to nodes. Without ``authority``, the system's CAs apply."""
 
     authority: Path | None = None
     certificate: Path | None = None
     key: Path | None = None
-    is_on: bool = True  # if not, they are used only once a node has demanded TLS
+    is_on: bool = True  # if False, TLS is used only after a node has demanded it
 
     def load(self) -> ssl.SSLContext:
-        """Raises ValueError, which names the file and what is wrong with it."""
+        """Build the TLS context. Raises ValueError, which names the file and its problem."""
         for path in filter(None, (self.authority, self.certificate, self.key)):
             try:
                 path.open("rb").close()
@@ -203,7 +207,8 @@ class TlsFiles:
             context = ssl.create_default_context(cafile=self.authority)
         except OSError:
             raise ValueError(f"{self.authority} has no certificate in PEM format") from None
-        # Python 3.13 turned this on. It refuses a CA of plain `openssl req`, which nodes accept.
+        # Python 3.13 enables strict X.509 checks by default. They reject a CA made with a plain
+        # `openssl req`, which the nodes accept.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         try:
             if self.certificate is not None:
@@ -216,13 +221,13 @@ class TlsFiles:
         return context
 
     def versions(self) -> list[int]:
-        """Values that change when one of the files does. Raises OSError."""
+        """Return the files' modification times, to detect changes. Raises OSError."""
         paths = filter(None, (self.authority, self.certificate, self.key))
         return [path.stat().st_mtime_ns for path in paths]
 
 
 class Connector:
-    """Opens connections to nodes, with TLS if there are ``files``. Raises ValueError for those."""
+    """Opens connections to nodes, with TLS if configured. Unusable ``files`` raise ValueError."""
 
     def __init__(self, files: TlsFiles | None = None) -> None:
         self._files = files
@@ -233,7 +238,7 @@ class Connector:
         sslproto.SSLProtocol.max_size = _TLS_READ_BYTES
 
     def on_tls_demanded(self) -> bool:
-        """A node has refused plain text. Returns whether the next connection will use TLS."""
+        """Turn TLS on if possible, as a node has demanded it. Return whether it is on."""
         if self._files is not None and not self._files.is_on:
             self._files = replace(self._files, is_on=True)
             log.warning("using TLS, since a node demands it: set KV_TLS_CA, or use rediss://")
@@ -241,7 +246,7 @@ class Connector:
         return self._context is not None
 
     def reload_files(self) -> None:
-        """Use renewed certificates for new connections. Unusable ones are logged once."""
+        """Reload the TLS files if they have changed. If they are unusable, warn once."""
         if self._files is None or not self._files.is_on:
             return
         try:
@@ -252,12 +257,12 @@ class Connector:
         except ValueError as error:
             log.warning("keeping the old TLS files: %s", error)
         except OSError:
-            return  # one is being replaced
+            return  # a file is being replaced, so try again next time
 
     async def connect(
         self, node: KnownNode, make: Callable[[], asyncio.Protocol]
     ) -> asyncio.Transport:
-        """Raises OSError."""
+        """Open a connection to the node. Raises OSError."""
         loop = asyncio.get_running_loop()
         context: Any = self._context and self._context.towards(node.host, node.port)
         transport, _ = await loop.create_connection(make, node.host, node.port, ssl=context)
@@ -271,6 +276,6 @@ class Connector:
 
 
 def limit_reads(transport: asyncio.BaseTransport) -> None:
-    """Make a socket's reads so small that malloc serves them without a system call."""
+    """Shrink the transport's read buffer, so that malloc needs no system call for it."""
     if hasattr(transport, "max_size"):
         transport.max_size = READ_BYTES

@@ -16,27 +16,34 @@ log = logging.getLogger(__name__)
 
 
 class OrderedWriter:
-    """Makes a connection's reads and writes wait for the writes of clients that have left, and the reverse."""
+    """One client's side of the write barrier.
+
+    It holds this client's reads and writes until the writes of disconnected clients are settled. If
+    this client disconnects with a write in flight, it makes the others wait.
+    """
 
     __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
 
     def __init__(self, shared: Shared, upstream: Upstream, end: Callable[[], None]) -> None:
         """``end`` closes the application's connection."""
         self._shared, self._upstream = shared, upstream
-        self._end: Callable[[], None] | None = end  # until it is closed
-        self.held_s: float | None = None  # since when the barrier holds it
-        self._passed_at = -1  # the session's ``sent_count`` when it last passed
+        self._end: Callable[[], None] | None = end  # None once the client is closed
+        self.held_s: float | None = None  # since when the barrier has held this client, if it does
+        self._passed_at = -1  # the session's ``sent_count`` when it last passed the barrier
         self._has_left = False
 
     @property
     def is_at_barrier(self) -> bool:
-        """Whether its queued write has yet to be sent. A later request must not pass with it."""
+        """Whether the client is held, or has passed the barrier but not yet sent its batch.
+
+        No further request may be queued then, because it would slip through with that batch.
+        """
         session = self._upstream.session
         is_passing = self._passed_at == session.sent_count and bool(session.queued)
         return is_passing or self.held_s is not None
 
     def must_wait(self) -> bool:
-        """Whether the next batch is held. If so, it is sent when it has passed the barrier."""
+        """Whether the next batch must wait. If so, the barrier has it sent later."""
         barrier, session = self._shared.barrier, self._upstream.session
         if self._passed_at == session.sent_count:
             barrier.notify()
@@ -45,7 +52,7 @@ class OrderedWriter:
         return self.held_s is not None
 
     def on_left(self, waited_s: float) -> None:
-        """The application has closed its side before a write was answered."""
+        """Make others wait, because the application has closed its side with a write unanswered."""
         if self._end is None:
             return
         self._shared.barrier.add_leaver(self)
@@ -61,11 +68,14 @@ class OrderedWriter:
             )
 
     def on_reading(self) -> None:
-        """Its socket takes replies. A closed one would have sent a reset, so it has not left."""
+        """Stop treating the client as gone, because its socket still accepts replies.
+
+        It has only half-closed the connection. A fully closed socket would have sent a reset.
+        """
         self._shared.barrier.remove_leaver(self)
 
     def close(self) -> None:
-        """Call this just before the upstream is closed."""
+        """Leave the barrier, and have a write in flight fenced. Call before closing the upstream."""
         session, barrier = self._upstream.session, self._shared.barrier
         self._end = self.held_s = None
         barrier.remove(self)
@@ -73,7 +83,7 @@ class OrderedWriter:
             barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
 
     def check(self, time_s: float) -> None:
-        """Give up if the barrier has held it for too long."""
+        """Fail the client's requests if the barrier has held them for the failover timeout."""
         waited_s = time_s - (time_s if self.held_s is None else self.held_s)
         if waited_s:
             self._shared.barrier.end_first_leaver_if_silent()

@@ -14,7 +14,7 @@ _NO_OPERATION: Final = pack(b"ONCE", b"ID")
 
 
 async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
-    """The reply to a subcommand of ONCE, or the error for an outage."""
+    """Send a subcommand of ONCE on a new connection. Return the reply, or an error reply."""
     caller = _OneReply()
     upstream = Upstream(shared, caller)
     upstream.session.state.logins = logins
@@ -26,7 +26,7 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
 
 
 async def fence(shared: Shared, logins: list[bytes]) -> None:
-    """Fence the abandoned batches, as a session does before any write."""
+    """Fence the abandoned batches by sending a no-op, before which the session fences them."""
     await ask(shared, logins, _NO_OPERATION)
 
 

@@ -1,7 +1,7 @@
 """``Pool``: the connections to nodes that the clients of ``kv-proxy --pool`` lend each other.
 
 Without a pool, each client has its own connection to a node, and all of them must move after a
-failure. With it, a site of 9,000 clients has about as many connections as it has requests in flight.
+failure. With the pool, a site of 9,000 clients has about as many connections as requests in flight.
 As in PgBouncer's transaction mode, a connection has one borrower at a time. docs/adr/0067 has the reasons.
 
 Clients with an equal ``Profile`` form a ``Group``. A client that has all its replies goes on holding
@@ -13,11 +13,14 @@ sends again, nothing is on offer. So A waits, and a spare dials. A gets whicheve
 offered first, that of the spare or that of B.
 
 Rule 1: each waiting client causes a dial, so nobody waits for a borrower that is blocked.
-Rule 2: a connection that nobody has taken for IDLE_S is closed, but a group with clients keeps its
-last one. Their password may have been removed since, which does not end a connection in Redis.
-Rule 3: an ``Anchor`` stands at the node for the clients that hold no connection.
-Rule 4: spares dial only with a profile that a node has accepted. Until then, one client tries it on a
-connection of its own, so that a wrong password fails once, as it would without the pool.
+Rule 2: a connection that nobody has borrowed for IDLE_S is closed, but a group with clients keeps
+its last one. Their password may have been removed since, and as in Redis that must not disconnect
+them.
+Rule 3: for each login, an ``Anchor`` connection represents the clients that hold no connection. If
+the node kills the anchor, the proxy closes those clients.
+Rule 4: spares dial only with a profile that a node has accepted. Until then one client, the
+*pioneer*, tries the profile on a connection of its own. So a wrong password fails once, as it would
+without the pool.
 
 ``pooled_upstream.py`` has a client's side of this, ``pool_connections.py`` has the spares and anchors,
 and ``pool_rules.py`` says what may be shared. This module does no I/O.
@@ -36,10 +39,12 @@ from kvstore.failover.handshakes import HANDSHAKES_MAX
 from kvstore.proxy.pool_rules import KeepReason, Profile
 
 IDLE_S: Final = 10.0
-# More TLS handshakes at a time would delay the first connection, and with one, a hung dial would stop all.
+# How many connections a group opens at once, at first. More TLS handshakes would delay the first
+# connection. With only one, a dial that hangs would stall the whole group.
 DIALS_MIN: Final = 2
-REDIAL_S: Final = 1.0  # after a dial was refused for another reason than its login
-# A node's setting ``timeout`` is a second at least, and must not end an anchor whose clients are active.
+REDIAL_S: Final = 1.0  # the pause after a dial failed for a reason other than its login
+# How often an anchor is pinged while its clients are active. This keeps the node's idle
+# ``timeout``, which is at least a second, from closing it.
 ANCHOR_PING_S: Final = 0.5
 
 Login = tuple[str, tuple[bytes, ...]]  # the host and the logins of a profile
@@ -72,9 +77,10 @@ class Borrower(Protocol):
 
 
 class Anchor(Protocol):
-    """A connection with one login that is never lent (rule 3).
+    """A connection that is never lent, and represents all clients with one login at the node.
 
-    ACL DELUSER and CLIENT KILL USER close it like any other, and the proxy then closes those clients.
+    ACL DELUSER and CLIENT KILL USER close it like any other connection. The proxy then closes the
+    clients with that login.
     """
 
     @property
@@ -86,25 +92,28 @@ class Anchor(Protocol):
 
 
 class Group:
-    """The clients and connections of one profile. Dictionaries without values keep an order."""
+    """The clients and connections that share one profile. The dicts are used as ordered sets."""
 
     def __init__(self, profile: Profile, state: ConnectionState) -> None:
         self.profile, self.state = profile, state
         self.members: dict[Borrower, None] = {}  # the clients that are logged in with this profile
-        self.holders: dict[Borrower, None] = {}  # one for each open connection
+        self.holders: dict[Borrower, None] = {}  # the clients and spares that hold a connection
         self.offers = OrderedDict[Borrower, None]()  # the idle holders, the oldest first
         self.waiters = OrderedDict[Borrower, None]()
         self.dialers: dict[Borrower, None] = {}
-        # A few dials at a time drain a burst, because the waiters share each new connection. The limit
-        # rises only while no connection comes back, as when many workers begin to block.
+        # The limit on concurrent dials. A few are enough for a burst, because the waiters use each
+        # new connection one after the other. The limit rises only while no borrower returns a
+        # connection, as when many workers begin to block.
         self.dials_max = DIALS_MIN
-        self.has_got_one_back = False  # since the last dial has ended
-        self.pioneer: Borrower | None = None  # the client of rule 4
-        # It is infinite while the profile is not known to be accepted.
+        self.has_got_one_back = False  # whether a connection was returned since the last dial ended
+        # the client that tests whether nodes accept the profile
+        self.pioneer: Borrower | None = None
+        # Spares may dial from this time on. It is infinite until a node has accepted the profile.
         self.dial_after_s = math.inf
-        # Whether the last new connection was logged in without a password, as far as nodes can tell.
+        # Whether the node said, on the last new connection, that it admits clients without a
+        # password.
         self.admits_newcomers = True
-        self.is_serving = False  # This keeps ``Pool.serve`` from calling itself.
+        self.is_serving = False  # guards ``Pool.serve`` against recursion
 
     @property
     def login(self) -> Login:
@@ -119,7 +128,11 @@ class Group:
         return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
 
     def expects_offer(self, time_s: float) -> bool:
-        """Whether a borrower waits for a prompt reply, or has only lately blocked or begun a transaction."""
+        """Whether some borrower is likely to return its connection soon.
+
+        That is one that waits for a prompt reply, or has only recently blocked or begun a
+        transaction.
+        """
         return any(
             each.hold_reason is KeepReason.REQUEST or each.silent_s(time_s) < IDLE_S
             for each in self.holders
@@ -131,8 +144,8 @@ class _Account:
 
     def __init__(self) -> None:
         self.groups: dict[Group, None] = {}
-        self.anchor: Anchor | None = None  # It is made when a member first loses its connection.
-        self.is_refused = False  # No node has taken the anchor, so the groups go on without one.
+        self.anchor: Anchor | None = None  # created when a client first gives up its connection
+        self.is_refused = False  # the nodes refused the anchor, so the groups do without one
         self.pinged_s = -math.inf
 
 
@@ -145,9 +158,10 @@ class Pool:
         self.make_spare, self._make_anchor = make_spare, make_anchor
         self._groups: dict[Profile, Group] = {}
         self._accounts: dict[Login, _Account] = {}
-        # The groups that ``cron`` has to look at. The value says whether one was used since the last ping.
+        # The groups that ``cron`` has to check. The value says whether the group was used since its
+        # anchor was last pinged.
         self.active: dict[Group, bool] = {}
-        self.kept_counts = Counter[KeepReason]()  # of the clients that have left the pool for good
+        self.kept_counts = Counter[KeepReason]()  # clients that keep their connection for good
 
     def find_group(self, host: str, state: ConnectionState) -> Group:
         """Return the group for this state, and create it if there is none."""
@@ -171,7 +185,7 @@ class Pool:
         group.is_serving = True
         try:
             while group.waiters and group.offers:
-                holder = next(reversed(group.offers))  # The newest, so that the oldest can expire.
+                holder = next(reversed(group.offers))  # take the newest, so the oldest can expire
                 if holder.is_outdated:
                     holder.drop_connection()
                 elif holder.is_spare or self.ensure_anchor(group):
@@ -183,7 +197,7 @@ class Pool:
             else:
                 group.dials_max = DIALS_MIN
                 for dialer in [each for each in group.dialers if not each.has_socket]:
-                    dialer.drop_connection()  # Its turn has not come, and nobody needs it any more.
+                    dialer.drop_connection()  # it has not begun to connect, and is no longer needed
         finally:
             group.is_serving = False
 
@@ -201,7 +215,10 @@ class Pool:
         group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
 
     def on_pioneer_done(self, group: Group) -> None:
-        """The client of rule 4 has its answer. After a refusal, each waiter gets one of its own."""
+        """Resume serving a group after one client has tested its profile.
+
+        If the node refused the profile, every waiter dials for itself, and so gets its own error.
+        """
         group.pioneer = None
         self.activate(group)
         while group.waiters and now_s() < group.dial_after_s:
@@ -215,7 +232,10 @@ class Pool:
         group.has_got_one_back = False
 
     def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
-        """The open connections go on. A refused login is not repeated, because nodes throttle those."""
+        """Pause dialing after a failed dial. The group's open connections stay in use.
+
+        Spares do not retry a refused login, because nodes throttle failed logins.
+        """
         group.dial_after_s = math.inf if is_login_refused else now_s() + REDIAL_S
         self.serve(group)
 
@@ -232,7 +252,7 @@ class Pool:
         return [each for group in self._accounts[login].groups for each in group.members]
 
     def on_anchor_settled(self, login: Login) -> None:
-        """The anchor is connected or has ended, so members may give their connections away."""
+        """Serve the login's groups, whose lending was on hold while the anchor was starting."""
         for group in [*self._accounts[login].groups]:
             self.serve(group)
 
@@ -242,7 +262,7 @@ class Pool:
         self.on_anchor_settled(login)
 
     def restart_anchor(self, login: Login) -> None:
-        """The anchor has found no node in time. Another one goes on trying while the login has clients."""
+        """Replace an anchor that found no node in time, if its login still has clients."""
         account = self._accounts[login]
         account.anchor = None
         for group in account.groups:
@@ -255,7 +275,8 @@ class Pool:
         """Dial again where that is due, close idle connections, and forget unused groups."""
         for group, was_used in [*self.active.items()]:
             if group.pioneer is not None and group.waiters:
-                # The pioneer's way to a node may be dead, so one more client tries at each tick.
+                # The client that tests the profile may be stuck on a dead route, so let one more
+                # waiter dial at each tick.
                 group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)
@@ -299,7 +320,7 @@ class Pool:
         return sum(len(group.waiters) for group in self.active)
 
     def count_pooled(self) -> int:
-        """The connections that are or will be on offer, and the anchors."""
+        """Count the connections that belong to the pool, lent or idle, including the anchors."""
         anchors = sum(each.anchor is not None for each in self._accounts.values())
         return anchors + sum(len(group.holders) for group in self._groups.values())
 

@@ -18,7 +18,8 @@ from kvstore.proxy.upstream_states import CLOSED
 
 log = logging.getLogger(__name__)
 
-# The session treats it as PING, which needs no batch. But unlike that command, every user may send it.
+# The anchor's ping. It is named PING so that the session sends it without a batch header. The
+# actual request is ONCE ID, because an ACL may forbid PING.
 _PING: Final[Request] = b"PING", pack(b"ONCE", b"ID")
 _NEEDS_LOGIN: Final = "NOAUTH Authentication required."
 
@@ -29,12 +30,12 @@ def make_pool(shared: Shared) -> Pool:
 
 
 def _address_of(group: Group) -> str:
-    """The address that nodes show for a connection that the clients of a remote host share."""
+    """Return the client address to report for a shared connection, or "" for local clients."""
     return group.profile.host and f"{group.profile.host}:0"
 
 
 class _Spare(PooledUpstream):
-    """Dials a connection for a group, or holds one until a client takes it. It is used once."""
+    """An upstream without a client, which opens or holds one connection until it is borrowed."""
 
     is_spare = True
 
@@ -46,14 +47,14 @@ class _Spare(PooledUpstream):
         return self._group
 
     def _set_membership(self, group: Group | None) -> None:
-        """Only clients are members."""
+        """Do nothing, because only clients are members of a group."""
 
     def dial(self) -> None:
         self.session.state = self._group.state.copy_settings()
         Upstream.connect(self)
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
-        """Offer a new connection. Any frame after that is a reason to close it."""
+        """Offer the connection once it is ready. Close it if the node sends anything after that."""
         if self not in self._group.dialers or frames:
             self.drop_connection()
         elif not self.session.is_logged_in:  # A password was set since its clients connected.
@@ -91,7 +92,10 @@ class _Pinger(NoCaller):
 
 
 class _Anchor(Upstream):
-    """Implements ``Anchor``. After a failure it moves to the next node like any idle connection."""
+    """The connection that represents a login's idle clients at the node: see ``Anchor``.
+
+    After a failure it moves to the next node, like any idle connection.
+    """
 
     def __init__(self, shared: Shared, group: Group) -> None:
         super().__init__(shared, _Pinger(), _address_of(group))
@@ -99,12 +103,13 @@ class _Anchor(Upstream):
         self._pool, self._login = shared.pool, group.login
         self.session.state.logins = group.state.logins
         self.is_starting = True
-        # The members at the moment when the connection was lost. Later ones can't have been killed.
+        # The login's clients at the moment when the connection was lost. If it turns out that the
+        # node killed the connection, only these are closed, and not clients that came later.
         self._members_at_loss: list[Borrower] | None = None
         self.connect()
 
     def ping(self) -> None:
-        """If it has lost its node, this also moves it ahead of the idle connections."""
+        """Send a ping. If the anchor has lost its node, this also makes it reconnect at once."""
         if not self.session.awaits_reply:
             self.send([_PING])
 
@@ -122,7 +127,7 @@ class _Anchor(Upstream):
         super().on_link_lost(failure)
 
     def _end(self, reason: str) -> None:
-        """The node has closed the connection on purpose."""
+        """Close the login's clients, because the node has closed the anchor on purpose."""
         members = self._members_at_loss
         for member in self._pool.list_members(self._login) if members is None else members:
             member.end_as_killed()

@@ -21,7 +21,7 @@ from kvstore.failover.commands import (
 )
 from kvstore.failover.connection_state import ConnectionState
 
-# These commands leave nothing at the node that belongs to their connection.
+# Commands that leave no per-connection state at the node.
 STATELESS: Final = KEY_READS | parse_names(
     """
     APPEND BITFIELD BITFIELD_RO BITOP CAS COPY DECR DECRBY DEL DELETE DELEX DELIFEQ DIGEST EVAL
@@ -40,30 +40,31 @@ STATELESS: Final = KEY_READS | parse_names(
     PUBSUB ROLE SAVE SCRIPT SLOWLOG SPUBLISH TIME
     """
 )
-# These change the profile if they succeed. So do the subcommands of CLIENT in the second list.
+# The commands, and the subcommands of CLIENT, that change a client's profile if they succeed.
 _SETTINGS: Final = parse_names("AUTH HELLO SELECT")
 _CLIENT_SETTINGS: Final = parse_names("setinfo no-evict no-touch")
-# redis-py sends the last of these on each connection, and the node refuses it.
+# redis-py sends CLIENT MAINT_NOTIFICATIONS on each connection, and the node refuses it.
 _STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications")
-# The proxy tracks the state that these leave, and knows when it has ended.
+# These commands leave state on the connection, but the proxy tracks it and knows when it ends.
 _TRANSACTIONS: Final = parse_names("WATCH UNWATCH MULTI EXEC DISCARD")
 WAITS: Final = parse_names("WAIT WAITAOF")
 _POPS: Final = parse_names("LPOP RPOP LMPOP LMOVE RPOPLPUSH SPOP ZPOPMIN ZPOPMAX ZMPOP")
 
 
 class KeepReason(StrEnum):
-    """Why a client has a connection that no other one can borrow. The values are labels in /metrics."""
+    """Why a client holds a connection that it does not lend. The values label /metrics."""
 
-    # These end by themselves.
+    # Temporary reasons.
     REQUEST = auto()
     BLOCKED = auto()
     TRANSACTION = auto()
-    # These last until the client leaves.
+    # Reasons that last until the client disconnects.
     SUBSCRIPTION = auto()  # also MONITOR and FOLLOW
     TRACKING = auto()
     NAME = auto()
     CLIENT_ID = auto()
-    # A full node treats a connection differently once it has taken a job: see docs/adr/0051.
+    # The client has popped an element. A node that is out of memory reserves room for the writes of
+    # such a connection, so that workers can drain their queues (ADR 51).
     WORKER = auto()
     OTHER_COMMAND = auto()
 
@@ -77,9 +78,10 @@ _CLIENT_KEEP_REASONS: Final = {
 
 
 def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepReason | None:
-    """Return why the sender of this request keeps its connection for good, if it does.
+    """Return why this request makes its client keep the connection for good, or None.
 
-    A blocking pop outside a transaction counts only once it has got an element.
+    A blocking pop outside a transaction returns None here. Its client keeps the connection only
+    once it has got an element.
     """
     name, data = request
     if name in BLOCKING_POPS:
@@ -101,9 +103,9 @@ def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepRe
 class Profile(NamedTuple):
     """What clients must have in common to share connections."""
 
-    host: str  # that of the application if it is remote, because the node trusts those less
+    host: str  # the application's host if it is remote, because nodes trust remote hosts less
     logins: tuple[bytes, ...]
-    settings: tuple[bytes, ...]  # the logins, the protocol version and the options, as requests
+    settings: tuple[bytes, ...]  # the requests that set the login, the protocol and the options
     database: int
 
     @classmethod

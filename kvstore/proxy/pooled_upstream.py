@@ -6,13 +6,14 @@ batch, exactly as without the pool.
 
 Rule 1: a connection is offered only while no reply is due on it, and it has no WATCH or MULTI. If a
 client leaves sooner, its connection is closed. So a reply never reaches another client.
-Rule 2: a lone AUTH, HELLO, SELECT or the like is sent on a connection that has its effect already.
-There it changes nothing, whether it succeeds or fails. So the node checks each client's own login,
-and a client that connects for one request needs no handshake. If the request fails, that connection
-goes back before the client sends anything else.
+Rule 2: a single AUTH, HELLO, SELECT or similar request is sent on a connection that already has the
+profile which the request would produce (the *predicted* profile). There it changes nothing, whether
+it succeeds or fails. So the node checks each client's own login, and a client that connects for one
+request needs no handshake. If the request fails, the connection is returned before the client sends
+anything else.
 Rule 3: a new client without a login is admitted only if the node would admit a new connection now.
-Rule 4: before a borrower sends, the node gets its scripts if it may lack them. Before a WAIT, the node
-is told that the client has written on other connections.
+Rule 4: before a borrower sends, the node gets the client's scripts if it may lack them. Before a
+WAIT, the node is told that the client has written on other connections.
 """
 
 from __future__ import annotations
@@ -37,11 +38,11 @@ from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import CLOSED_BY_NODE, NO_DEADLINE, Caller, Upstream
 from kvstore.proxy.upstream_states import CLOSED, DISCONNECTED, READY
 
-_NAME: Final = itemgetter(0)  # of a request
+_NAME: Final = itemgetter(0)  # gets the command name of a request
 
 
 class PooledUpstream(Upstream):
-    """The connection to the cluster for one client, which it has only while it needs one."""
+    """A client's upstream, which holds a connection to a node only while it needs one."""
 
     is_spare = False
 
@@ -50,21 +51,26 @@ class PooledUpstream(Upstream):
         assert shared.pool is not None
         self._pool, self._host = shared.pool, remote_address.rpartition(":")[0]
         self.relay.hides_client_id = True
-        self._keep_reason: KeepReason | None = None  # Once it is set, this is a plain ``Upstream``.
-        # The groups in which it is a member, holds a connection, waits, and is the pioneer.
+        # Why the client keeps its connection for good. Once this is set, it acts like a plain
+        # ``Upstream``.
+        self._keep_reason: KeepReason | None = None
+        # The group in which this client is a member, holds a connection, waits for one, or tests
+        # the profile.
         self._member_of: Group | None = None
         self._holder_in: Group | None = None
         self._waiter_in: Group | None = None
         self._pioneer_of: Group | None = None
-        self._wait: Outage | None = None  # This times a long wait in the group.
-        # What its requests since the last offer may have done.
+        self._wait: Outage | None = None  # measures how long it has waited for a connection
+        # What the client's requests may have changed since it last offered its connection.
         self._may_have_new_profile, self._may_be_in_transaction = True, False
         self._may_wait_for_replicas = False
-        # About the connection that it holds.
+        # The state of the connection that it currently holds.
         self._opened_s = math.inf
-        self._predicted: Request | None = None  # the request of rule 2, until its outcome is seen
-        self._is_spoiled = False  # Its state at the node is in doubt, so it is never lent.
-        self._is_checked = True  # for rules 3 and 4
+        # A request such as AUTH for which it has borrowed a connection of the profile that would
+        # result. It is set until the outcome is known.
+        self._predicted: Request | None = None
+        self._is_spoiled = False  # its state at the node is uncertain, so it is not lent again
+        self._is_checked = True  # whether the client's admission and scripts were checked on it
         self._knows_writes = True
         # The member id of a node that had all of this client's scripts, and when that was.
         self._scripts_seen = b"", -math.inf
@@ -79,7 +85,7 @@ class PooledUpstream(Upstream):
         Upstream.send(self, requests)
 
     def _classify(self, requests: list[Request]) -> None:
-        """Note what these requests may leave at the node."""
+        """Record what state these requests may leave on the connection."""
         self._may_have_new_profile = True
         for request in requests:
             self._may_be_in_transaction |= request[0] == b"MULTI"
@@ -90,13 +96,15 @@ class PooledUpstream(Upstream):
                 return
 
     def _keep(self, reason: KeepReason) -> None:
-        """Leave the pool for good, with the present connection if there is one."""
+        """Leave the pool for good, and keep the current connection if there is one."""
         self._keep_reason, self.relay.hides_client_id = reason, False
         self._pool.kept_counts[reason] += 1
-        self._may_wait_for_replicas = True  # Its later requests are not looked at.
+        self._may_wait_for_replicas = True  # assume so, as later requests are not classified
         self._stop_waiting()
         self._set_membership(None)
-        if self._predicted is None:  # Otherwise the connection may yet have to go back.
+        # A connection that was borrowed for a pending AUTH or SELECT must go back if that request
+        # fails.
+        if self._predicted is None:
             self._stop_holding()
 
     def _send_batch(self) -> None:
@@ -105,7 +113,11 @@ class PooledUpstream(Upstream):
         Upstream._send_batch(self)
 
     def _prepare_batch(self) -> None:
-        """Make sure that the connection suits the next batch. Afterwards it may not be ready any more."""
+        """Make sure that the connection suits the next batch.
+
+        This may give the connection away, or start preparatory requests on it. So the caller must
+        check again whether the upstream is ready.
+        """
         queued = self.session.queued
         if self._predicted is not None:
             if len(queued) != 1 or queued[0] is not self._predicted:
@@ -120,14 +132,17 @@ class PooledUpstream(Upstream):
             self._check_connection()
 
     def _find_predicted_group(self) -> Group | None:
-        """The group that the client would join by its next request, if that is alone (rule 2)."""
+        """Return the group that the client would join if its next request succeeds.
+
+        Returns None unless exactly one request is queued, and it changes a setting as AUTH does.
+        """
         session = self.session
         if len(session.queued) == 1 and (state := predict_state(session.state, session.queued[0])):
             return self._pool.find_group(self._host, state)
         return None
 
     def _settle_prediction(self) -> None:
-        """Give the connection back unless the client has its profile now (rule 2)."""
+        """After a request such as AUTH, return the borrowed connection if that request failed."""
         self._predicted = None
         if self._holder_in is not self._find_own_group():
             self._give_to_spare()
@@ -138,20 +153,21 @@ class PooledUpstream(Upstream):
         if self._predicted is None:
             super()._on_logged_in()
             return
-        self.session.is_logged_in = True  # The connection has its session already.
+        self.session.is_logged_in = True  # the borrowed connection is already in session mode
         if self._holder_in is not None and not self._holder_in.is_accepted:
             self._pool.on_accepted(self._holder_in)
 
     # ---- What a borrowed connection has to learn first (rules 3 and 4) ----
 
     def _check_connection(self) -> None:
-        """Begin the requests that must precede the next batch, if there are any."""
+        """Start any requests that a borrowed connection needs before the client's next batch."""
         session = self.session
         needs_admission = not (self._is_checked or session.is_logged_in or self._is_logging_in)
         needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
         needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
         self._is_checked = self._predicted is None
-        if needs_writes and session.state.transaction:  # Its own requests would be queued there.
+        # Inside MULTI, the node would queue the proxy's own request. Reconnect instead.
+        if needs_writes and session.state.transaction:
             self._disconnect()
         elif needs_admission or needs_scripts or needs_writes:
             needs = needs_admission, needs_scripts, needs_writes
@@ -163,14 +179,15 @@ class PooledUpstream(Upstream):
 
     @property
     def _member_id(self) -> bytes:
-        """The member id of the connection's node, or empty if that has given no token."""
+        """The member id of the connection's node, or empty if the node has given no token."""
         return self.session.token.partition(b":")[2].partition(b":")[0]
 
     def _has_scripts(self) -> bool:
         """Whether the node is sure to have the client's scripts.
 
-        A connection that was open when its node had them leads to the same process. That process
-        ends the connection if it misses a script that it has evicted since.
+        That is so if this connection was already open when its node was last known to have them,
+        because it then leads to the same process. If that process has evicted a script since, it
+        ends the connection when the script is called.
         """
         member_id = self._member_id
         if self.session.scripts.is_empty:
@@ -180,7 +197,10 @@ class PooledUpstream(Upstream):
     async def _introduce_client(
         self, needs_admission: bool, needs_scripts: bool, needs_writes: bool
     ) -> None:
-        """Send those requests. After a LinkError, the client dials a connection of its own."""
+        """Check the client's admission, load its scripts and announce its writes, as needed.
+
+        If this raises a LinkError, the client dials a connection of its own.
+        """
         session, deadline = self.session, NO_DEADLINE
         if needs_admission:
             greeting = parse_greeting(await self._require(greeting_request(), deadline), self._node)
@@ -204,7 +224,7 @@ class PooledUpstream(Upstream):
         if self._holder_in is None and self._keep_reason is None and session.is_logged_in:
             self._file_connection()
         if frames and not session.in_flight:
-            self._is_spoiled = True  # The node has sent something that nobody has asked for.
+            self._is_spoiled = True  # the node has sent a frame that answers no request
         Upstream.on_frames(self, frames, scanner)
         if self._holder_in is not None and self._is_ready and not session.awaits_reply:
             self._is_spoiled |= scanner.has_rest
@@ -220,14 +240,14 @@ class PooledUpstream(Upstream):
             self._is_spoiled = True
 
     def _is_connection_clean(self) -> bool:
-        """Whether the node has nothing of this client on the connection, but its profile (rule 1)."""
+        """Whether the connection has no reply due, transaction, WATCH or unacknowledged pop."""
         session, state = self.session, self.session.state
         has_element = bool(session.queued) and session.queued[0][0] == ACK
         has_state = state.transaction or state.watches or has_element
         return not (session.in_flight or has_state or self.relay.long_frame_head)
 
     def _offer(self) -> None:
-        """Let the group have the connection if it needs one. The client has all its replies."""
+        """Offer the connection to the group, if it is clean. The client has all its replies."""
         if self._predicted is not None:
             self._settle_prediction()
         if self._keep_reason is not None or not self._is_connection_clean():
@@ -267,7 +287,7 @@ class PooledUpstream(Upstream):
             self._member_of = group
 
     def _file_connection(self) -> Group:
-        """Count the connection among those of the client's present profile, and return that group."""
+        """Register the connection with the group of the client's current profile, and return it."""
         group = self._find_own_group()
         if self._holder_in is not group:
             self._stop_holding()
@@ -288,7 +308,7 @@ class PooledUpstream(Upstream):
         self._waiter_in = self._wait = None
 
     def _check_pioneer(self, *, has_answer: bool) -> None:
-        """Tell the group if this client's own connection has shown whether nodes accept the profile."""
+        """Tell the pool once this client's own connection shows whether nodes accept its profile."""
         group, session = self._pioneer_of, self.session
         assert group is not None
         is_logged_in = session.is_logged_in or bool(session.state.logins)
@@ -309,7 +329,8 @@ class PooledUpstream(Upstream):
             return
         if self._keep_reason or self._outage or not self._is_connection_clean():
             super().connect()
-        elif not (session.queued and self._caller.must_wait()):  # It needs none at the barrier.
+        # A client that is held at the write barrier needs no connection yet.
+        elif not (session.queued and self._caller.must_wait()):
             group = self._find_predicted_group() if self._may_have_new_profile else None
             group = group or self._find_own_group()
             if not (session.is_logged_in or group.profile.logins or group.admits_newcomers):
@@ -331,7 +352,9 @@ class PooledUpstream(Upstream):
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
         await super()._handshake(outage, deadline)
         self._is_checked = self._knows_writes = True
-        self._is_spoiled = self._greeting is None  # Such an old node can't say why it has closed.
+        # A node before 0.9.0 sends no greeting, and cannot say why it closed a connection. So do
+        # not share connections to it.
+        self._is_spoiled = self._greeting is None
 
     async def _begin_session(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes] = ()
@@ -354,7 +377,7 @@ class PooledUpstream(Upstream):
         self._is_checked, self._knows_writes = False, not session.writer_token
         if session.queued or not session.is_logged_in:
             self._send_batch()
-        else:  # Its client only wants to know the node's limits.
+        else:  # nothing is queued: the client only needs the node's request size limit
             asyncio.get_running_loop().call_soon(self._report_ready)
 
     def _report_ready(self) -> None:
@@ -369,7 +392,7 @@ class PooledUpstream(Upstream):
     # ---- Letting go of a connection ----
 
     def _give_to_spare(self) -> None:
-        """Leave the connection to its group, although this client is not done."""
+        """Hand the connection to a spare of its group, so that other clients can borrow it."""
         group, spare = self._holder_in, None
         if group is not None and not self._is_spoiled:
             spare = cast("PooledUpstream", self._pool.make_spare(group))
@@ -381,7 +404,7 @@ class PooledUpstream(Upstream):
             spare._offer()
 
     def drop_connection(self) -> None:
-        """Close the connection that it has offered, unless another one has taken the socket."""
+        """Close the connection that this client has offered, unless a borrower has taken it."""
         self._disconnect()
 
     def _close_socket(self) -> None:
@@ -417,7 +440,8 @@ class PooledUpstream(Upstream):
 
     def end_as_killed(self) -> None:
         """Close the client's connection, because the node has closed its anchor on purpose."""
-        # A client in mid-request or in a transaction has its own connection, which the node may have spared.
+        # A client with a request in flight or an open transaction holds a connection. The node
+        # decides about that connection itself, and may have spared it.
         is_in_transaction = self._is_ready and not self._is_connection_clean()
         if self._member_of is not None and not (self.session.in_flight or is_in_transaction):
             self._end(CLOSED_BY_NODE)
@@ -434,7 +458,7 @@ class PooledUpstream(Upstream):
 
     @property
     def hold_reason(self) -> KeepReason | None:
-        """Why it does not offer its connection now; None if it does."""
+        """Why this client does not offer its connection now, or None if it does."""
         session = self.session
         if session.in_flight and session.is_blocked:
             return KeepReason.BLOCKED
@@ -445,7 +469,8 @@ class PooledUpstream(Upstream):
     @property
     def needs_move(self) -> bool:
         if self._state is DISCONNECTED and self._member_of is not None:
-            return not self._is_connection_clean()  # Otherwise the anchor moves in its place.
+            # An idle client needs no connection. The anchor of its login moves instead.
+            return not self._is_connection_clean()
         return super().needs_move
 
     def move_if_idle(self) -> None:

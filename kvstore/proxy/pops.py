@@ -1,12 +1,13 @@
 """Returns the element of a blocking pop to the cluster if it did not reach the application (G12).
 
-Rule 1: an element goes back only if it was certainly not read. A reset alone does not prove that:
-some libraries close every connection with one.
-Rule 2: the node requeues an element by itself until ONCE ACK. After that it takes ONCE NACK.
-Rule 3: nobody sends that after the proxy's exit, which may come at any time. So whenever the proxy gives
-up on an ONCE ACK, it hands the element out, although that may deliver it twice. And a stopping proxy
-returns what has not arrived.
-Rule 4: ONCE NACK needs the pop's session, which expires sooner than a silent worker is gone
+Rule 1: an element is requeued only if it was certainly not read. A reset alone does not prove that,
+because some libraries close every connection with a reset.
+Rule 2: until ONCE ACK, the node requeues an element by itself. After that, the proxy has to send
+ONCE NACK.
+Rule 3: the proxy may exit at any time, and then nobody sends ONCE NACK. So when the proxy gives up on
+an ONCE ACK, it hands the element to the application, although that may deliver it twice. And a
+stopping proxy requeues the elements that have not arrived.
+Rule 4: ONCE NACK needs the pop's session, which would expire before a silent worker is declared gone
 (``kvstore/system/keepalive.py``). So the proxy renews the session while the element is on its way.
 """
 
@@ -33,8 +34,8 @@ from kvstore.system.keepalive import unanswered_count
 
 log = logging.getLogger(__name__)
 
-RETURN_S: Final = 2.0  # the end of a stop, for the elements that have not arrived to go back
-_ARRIVAL_S: Final = 0.5  # a host may delay its acknowledgment for so long (RFC 1122)
+RETURN_S: Final = 2.0  # the last seconds of a stop are for requeuing undelivered elements
+_ARRIVAL_S: Final = 0.5  # a host may delay its TCP acknowledgment for this long (RFC 1122)
 _RETRY_S: Final = 1.0
 _SO_NWRITE: Final = 0x1024  # macOS
 
@@ -44,18 +45,18 @@ class _Delivery:
     """An element that was written to an application."""
 
     pop: Pop
-    end_bytes: int  # the offset of its reply's end in the output
+    end_bytes: int  # the offset in the client's output at which its reply ends
     sent_s: float
     renewed_s: float  # when its session was last used
 
 
 class Deliveries:
-    """The elements that were written to one application, until its host is known to have them."""
+    """Tracks the popped elements sent to one application until its host has received them."""
 
     __slots__ = ("_pops", "written_bytes")
 
     def __init__(self) -> None:
-        self.written_bytes = 0  # of all replies
+        self.written_bytes = 0  # the total size of all replies written so far
         self._pops: list[_Delivery] = []
 
     def __bool__(self) -> bool:
@@ -67,7 +68,7 @@ class Deliveries:
         self._pops.append(_Delivery(pop, self.written_bytes + end_bytes, time_s, time_s))
 
     def settle(self, undelivered_bytes: int) -> None:
-        """Forget the elements that have arrived, if at least this much of the output has not."""
+        """Forget the elements that lie before the last ``undelivered_bytes`` of the output."""
         self._pops = self._in_transit(undelivered_bytes)
 
     def _in_transit(self, undelivered_bytes: int) -> list[_Delivery]:
@@ -97,11 +98,14 @@ class Deliveries:
 
 
 def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
-    """How much of a socket's output has certainly not reached its peer. ``error`` has ended it."""
-    if sock.family == socket.AF_UNIX:  # here a reset does mean unread data
+    """Return how many bytes of a socket's output have certainly not reached its peer.
+
+    ``error`` is the exception that ended the connection, if any.
+    """
+    if sock.family == socket.AF_UNIX:  # on a Unix socket, a reset does prove unread data
         return int(isinstance(error, ConnectionResetError))
     if isinstance(error, ConnectionResetError) and not unanswered_count(sock):
-        return 0  # its acknowledgment may only have been delayed
+        return 0  # the data may have arrived, with only its TCP acknowledgment delayed
     with suppress(OSError, ValueError, struct.error):
         if sys.platform == "darwin":
             return int(sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
@@ -110,7 +114,7 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
 
 
 async def _renew(shared: Shared, pop: Pop) -> None:
-    """A failure needs no retry, because several more renewals are due before the session expires."""
+    """Renew the pop's session. A failure is ignored, as more renewals come before it expires."""
     await ask(shared, pop.logins, pop.renewal)
 
 
@@ -122,7 +126,7 @@ def requeue(shared: Shared, pops: Sequence[Pop]) -> None:
 
 async def _requeue(shared: Shared, pops: Sequence[Pop]) -> None:
     until_s = now_s() + REQUEUE_S_MAX
-    for pop in reversed(pops):  # each goes back to the front
+    for pop in reversed(pops):  # reversed, because each goes back to the front of its list
         while not (reply := await ask(shared, pop.logins, pop.nack)).startswith(b":"):
             if now_s() >= until_s or not reply.startswith((b"-UNKNOWN", b"-LOADING")):
                 log.warning("the element of an abandoned blocking pop may be lost reply=%r", reply)

@@ -1,9 +1,9 @@
 """``Relay``: matches a node's frames to a session's requests, and says what the application gets. No I/O.
 
-A frame is passed on whole, so that another node can send it again. Only one of more than
-WHOLE_FRAME_BYTES_MAX is passed on in parts, which bounds the memory that it takes. A failure within
-it ends the connection, and libraries then repeat their whole pipeline. So a pipeline with a write
-gets only whole frames.
+A frame is normally passed on only when it is complete, so that after a failure another node can
+send it again. To bound memory, a frame of more than WHOLE_FRAME_BYTES_MAX is passed on in parts. A
+failure in the middle of such a frame ends the connection, and libraries then repeat their whole
+pipeline. So a pipeline that contains a write gets only complete frames.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode
 from kvstore.proxy.subscriptions import Subscriptions
 
 WHOLE_FRAME_BYTES_MAX: Final = 1024 * 1024
-_HEAD_BYTES: Final = 64  # they tell what kind of frame it is
+_HEAD_BYTES: Final = 64  # enough of a frame's beginning to tell its kind
 _ERROR_OR_PUSH: Final = (ERROR, PUSH)
 _DECODED: Final = BLOCKING_POPS | {ACK, FENCE, b"WATCH", b"EXEC"}
 _EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
@@ -36,15 +36,16 @@ class Relay:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.subscriptions: Subscriptions | None = None  # from the first subscribing request
+        self.subscriptions: Subscriptions | None = None  # created by the first subscribing request
         # Whether HELLO reports the id 0, because the true id would name a shared connection.
         self.hides_client_id = False
-        self.is_redirect_target = False  # it gets another connection's invalidations
+        self.is_redirect_target = False  # the target of another client's CLIENT TRACKING REDIRECT
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
-        # The pop whose element ``take`` has returned, until the caller clears it.
+        # Set when ``take`` returns the element of a blocking pop. The caller clears it.
         self.pop: Pop | None = None
-        self.long_frame_head = b""  # of the frame that is being passed on in parts
-        # The session's ``batch_count`` when the application last began to send, with no reply due.
+        self.long_frame_head = b""  # the first bytes of a frame that is being passed on in parts
+        # The session's ``batch_count`` at the start of the current pipeline. A pipeline starts when
+        # the application sends while no reply is due.
         self.pipeline_start = 0
         self._edit_reply: ReplyEditor | None = None
 
@@ -64,18 +65,18 @@ class Relay:
 
     @property
     def has_sent_write(self) -> bool:
-        """Whether a batch of the application's current pipeline that may write has gone to a node."""
+        """Whether the current pipeline has sent the node a batch that may write."""
         return self._session.batch_count > self.pipeline_start
 
     @property
     def has_written(self) -> bool:
-        """Whether to repeat the application's current pipeline might repeat a write."""
+        """Whether a write of the current pipeline may have taken effect, so a retry is unsafe."""
         session = self._session
         return session.answered_batch_count > self.pipeline_start or any(session.unanswered())
 
     @property
     def only_subscribes(self) -> bool:
-        """Whether it gets pub/sub messages, and no other feed."""
+        """Whether it receives pub/sub messages, but no MONITOR, FOLLOW or invalidation messages."""
         found = self.subscriptions
         return found is not None and found.only_subscribes and not self._gets_invalidations
 
@@ -88,11 +89,14 @@ class Relay:
             self._edit_reply = self._keep_confirmation
 
     def _keep_confirmation(self, reply: bytes) -> bytes:
-        """A confirmation is a push, so CLIENT REPLY OFF drops only an error."""
+        """Pass a subscription's confirmation on even after CLIENT REPLY OFF, as it is a push."""
         return b"" if self.drops_replies and reply[0] == ERROR else reply
 
     def takes_unchanged(self, frames: list[bytes]) -> bool:
-        """The fast path of ``take``, for the replies to a whole batch. If False, none was taken."""
+        """The fast path of ``take``: consume the replies to a whole batch, if none needs editing.
+
+        Returns False, and consumes nothing, if the frames have to go through ``take``.
+        """
         if self.subscriptions or self.drops_replies or self._edit_reply or self.long_frame_head:
             return False
         for frame in frames:
@@ -101,13 +105,17 @@ class Relay:
         return self._session.end_ordinary_batch(len(frames))
 
     def take(self, frame: bytes) -> bytes:
-        """What the application gets of a frame. Raises what ``Session.on_reply`` raises."""
+        """Consume a frame, and return the bytes to pass on to the application.
+
+        Raises the errors of ``Session.on_reply``.
+        """
         if head := self.long_frame_head:
             self.long_frame_head = b""
             return frame if self.take(head) else b""
         session, subscriptions = self._session, self.subscriptions
         ends_reply = subscriptions.ends_reply(frame) if subscriptions else frame[0] != PUSH
-        # An error that answers nothing ends a feed, or precedes the node's close.
+        # Pass on a frame that completes no request: a message, or an error with which the node ends
+        # a feed or announces a close.
         if not (ends_reply and session.in_flight):
             return frame
         name = session.in_flight[0][0]
@@ -123,7 +131,11 @@ class Relay:
         return b"" if self.drops_replies else frame
 
     def _take_decoded(self, frame: bytes) -> bytes:
-        """Give the session a reply that it looks into. Empty if the application's is yet to come."""
+        """Consume a reply that the session has to inspect, and return the bytes to pass on.
+
+        The result is empty if the application's reply is still to come, as after a pop that awaits
+        its ONCE ACK.
+        """
         session = self._session
         name, value = session.in_flight[0][0], frame
         decoded: Any = value
@@ -138,7 +150,7 @@ class Relay:
         if name == ACK:
             self.pop, session.pops = session.pops[-1], []
             return bytes(reply)
-        return value if reply is decoded else b"+%b\r\n" % reply  # WATCH's, without its token
+        return value if reply is decoded else b"+%b\r\n" % reply  # WATCH's reply, minus its token
 
     def _needs_value(self) -> bool:
         """Whether the session needs the value of the next reply, even if it is no error."""
@@ -148,7 +160,7 @@ class Relay:
         return name in (ACK, b"WATCH")
 
     def take_part(self, scanner: ReplyScanner) -> bytes:
-        """What has arrived of an incomplete frame, if it is to be passed on in parts."""
+        """Take the received part of a long, incomplete frame, or b"" if it must be held back."""
         if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
             return b""
         if not self.long_frame_head and self.has_sent_write:
@@ -167,12 +179,16 @@ class Relay:
         return b"" if self.drops_replies and not is_message else part
 
     def forget_feeds(self) -> bool:
-        """End the feeds of a lost connection. Returns whether the replies that are due can follow."""
+        """Forget the subscriptions and the tracking of a lost connection.
+
+        Returns whether another node can still give the replies that are due.
+        """
         subscriptions, session = self.subscriptions, self._session
         session.state.is_tracking = self.is_redirect_target = False
         if subscriptions is None or not subscriptions.is_listening:
             return not self.long_frame_head  # a first SUBSCRIBE is simply sent again
         self.subscriptions = None
-        # A subscriber's PING has another reply in RESP2, and a confirmation has a count.
+        # A node without the subscriptions would answer differently: in RESP2 a subscriber's PING
+        # has a special reply, and each confirmation contains the number of subscriptions.
         has_own_replies = subscriptions.is_resp2 and not session.is_in_write
         return not (self.long_frame_head or has_own_replies or subscriptions.is_changing)

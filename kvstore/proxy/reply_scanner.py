@@ -15,15 +15,17 @@ PUSH: Final = ord(">")
 NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n")
 _LINES: Final = b"+-:_,#("
 _BULKS: Final = b"$=!"
-# By its first byte, how many values an aggregate has for each that it counts. Nodes send no attributes.
+# For each aggregate type, the number of values per counted element: two for a map. Attributes are
+# missing, because nodes never send them.
 _AGGREGATES: Final = {ord("*"): 1, ord("~"): 1, PUSH: 1, ord("%"): 2}
 _HEADER_BYTES_MAX: Final = 24
-# By the header of a short bulk string, the size of its frame.
+# The size of the whole frame, for each header of a short bulk string.
 _BULK_SIZES: Final = {
     header: len(header) + length + 2 for length in range(1025) for header in [b"$%d\r\n" % length]
 } | {null: len(null) for null in NULLS}
 _BULK_HEADERS: Final = {length: b"$%d" % length for length in range(1025)}
-# The strings of a wide reply are skipped together, by a split of this many bytes.
+# In a reply with many elements, short strings are skipped in bulk, by splitting this many bytes at
+# once.
 _SPLIT_BYTES: Final = 16 * 1024
 _SPLIT_VALUES_MIN: Final = 16
 
@@ -34,12 +36,13 @@ class ReplyScanner:
     __slots__ = ("_bulk_left_bytes", "_header", "_is_in_line", "_missing", "begun")
 
     def __init__(self) -> None:
-        # The incomplete frame so far. If the caller empties it, ``feed`` returns only the rest.
+        # The received part of the incomplete frame. If the caller empties this, ``feed`` returns
+        # only the rest of that frame.
         self.begun = bytearray()
-        self._header = b""  # an incomplete header, which follows that
-        self._missing = 0  # the values whose first line is incomplete
+        self._header = b""  # an incomplete header line, which comes after ``begun``
+        self._missing = 0  # how many values of the frame still lack their first line
         self._bulk_left_bytes = 0
-        self._is_in_line = False  # of a simple value, which may be long
+        self._is_in_line = False  # inside a one-line value, such as a long simple string
 
     @property
     def has_rest(self) -> bool:
@@ -49,7 +52,7 @@ class ReplyScanner:
     def feed(self, data: bytes) -> list[bytes]:
         """The frames that ``data`` completes. Raises a LinkError if it is not RESP."""
         frames: list[bytes] = []
-        # The fast path: short frames without items.
+        # The fast path handles frames that are a single line or a short bulk string.
         if not (self._missing or self._bulk_left_bytes):
             at, size = 0, len(data)
             while end := data.find(b"\n", at) + 1:
@@ -89,7 +92,7 @@ class ReplyScanner:
                 count, size_bytes, is_regular = _short_strings(
                     data[at : at + _SPLIT_BYTES], missing
                 )
-                if not is_regular:  # so that no bytes are split in vain twice
+                if not is_regular:  # do not try another split on the same bytes
                     next_split = at + _SPLIT_BYTES
                 at, missing = at + size_bytes, missing - count
             elif kind in _BULKS:
@@ -112,7 +115,10 @@ class ReplyScanner:
 
 
 def _short_strings(data: bytes, count_max: int) -> tuple[int, int, bool]:
-    """How many short bulk strings begin ``data``, their size, and whether no other value ends them."""
+    """Skip the short bulk strings at the start of ``data``, at most ``count_max`` of them.
+
+    Returns their number, their total size, and whether the split found only such strings.
+    """
     parts = data.split(b"\r\n", min(2 * count_max, len(data)))
     count = (len(parts) - 1) // 2
     # A string may contain CRLF itself, so each must have the length that its header says.

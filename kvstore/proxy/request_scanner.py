@@ -1,8 +1,9 @@
 """``RequestScanner``: finds the requests in an application's bytes, and leaves them encoded. No I/O.
 
-Rule 1: it accepts what a node accepts, and finds the same boundaries. Otherwise a batch would have
-another number of requests than its header says.
-Rule 2: memory follows the bytes that came. So does time, but for an incomplete line of 64 KiB at most.
+Rule 1: it accepts exactly what a node accepts, and finds the same boundaries. Otherwise a batch
+would contain a different number of requests than its header says.
+Rule 2: memory is proportional to the bytes received, not to the sizes that headers announce. Time is
+linear too, except that an incomplete line, of at most 64 KiB, is scanned again.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ from kvstore.protocol.inline import (
 
 _BULK_BYTES_MAX: Final = 512 * 1024 * 1024  # Redis' proto-max-bulk-len
 _ARGUMENTS_MAX: Final = 2**31 - 1
-_NAME_BYTES_MAX: Final = 32  # more than any command's
+_NAME_BYTES_MAX: Final = 32  # longer than any command's name
 _NUMBER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 _NAME_HEADER: Final = re.compile(rb"\*\d+\r\n\$(\d+)\r\n")
-# The usual headers, which then need no validation.
+# Lookup tables for the common headers, which saves parsing and validating them.
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 65)}
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 _HEADERS: Final = {length: header for header, length in _LENGTHS.items()}
 
 
 class _MalformedError(Exception):
-    """No further request can be found. The text is Redis' error."""
+    """The input violates the protocol. The text is the error that Redis would give."""
 
 
 def short_requests(data: bytes) -> list[Request] | None:
     """The fast path: the requests in ``data`` if all are complete, short and in RESP."""
     parts = data.split(b"\r\n")
     # An argument may contain CRLF itself, so each must have the length that its header says.
-    if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:  # one, as most often
+    if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:  # exactly one request
         for at in range(2, len(parts), 2):
             if parts[at - 1] != _HEADERS.get(len(parts[at])):
                 return None
@@ -60,16 +61,16 @@ class RequestScanner:
     __slots__ = ("_begun", "_bulk_left_bytes", "_line", "_missing", "error")
 
     def __init__(self) -> None:
-        # Set when no further request can be found: the error reply's text, or "" for no reply.
+        # Set after a protocol error: the text of the error reply, or "" to close without a reply.
         self.error: str | None = None
-        self._begun = bytearray()  # an incomplete request, up to ``_line``
+        self._begun = bytearray()  # the received part of an incomplete request, before ``_line``
         self._line = b""  # an incomplete header or inline request
-        self._missing = 0  # the arguments whose header has not come
-        self._bulk_left_bytes = 0  # of the last one whose header has, with its CRLF
+        self._missing = 0  # how many arguments of the request still lack their header
+        self._bulk_left_bytes = 0  # the missing bytes of the current argument, with its CRLF
 
     @property
     def has_rest(self) -> bool:
-        """Whether something has come after the last request: part of another, or an error."""
+        """Whether an incomplete request or a protocol error follows the last complete request."""
         return bool(self._begun or self._line) or self.error is not None
 
     @property
@@ -78,7 +79,9 @@ class RequestScanner:
         return len(self._begun) + len(self._line) + self._bulk_left_bytes
 
     def feed(self, data: bytes) -> list[Request]:
-        """The requests that ``data`` completes, up to an ``error``."""
+        """Return the requests that ``data`` completes. A protocol error stops it, and sets
+        ``error``.
+        """
         if not self.has_rest and (requests := short_requests(data)) is not None:
             return requests
         requests = []
@@ -113,7 +116,7 @@ class RequestScanner:
             else:
                 requests += _inline_request(data[at:end])
                 at = end + 1
-            if not missing:  # *0 and *-1 are requests for nothing
+            if not missing:  # *0 and *-1 are empty requests, which get no reply
                 start = at
         if at > start:
             self._begun += data[start:at]

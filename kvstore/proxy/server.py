@@ -1,8 +1,8 @@
 """``Proxy``: accepts applications' connections, and stops without dropping a request in flight.
 
-A socket that was inherited from systemd outlives the process: what still waits in its queue is for the
-next one. Those connections wait until this process has gone, so it goes on accepting for as long as a
-slow client keeps it.
+A listening socket that was inherited from systemd outlives this process, and the connections in its
+queue go to the next process. They have to wait until this process has exited. So while a slow
+client delays the exit, this process goes on accepting connections.
 """
 
 from __future__ import annotations
@@ -31,18 +31,20 @@ from kvstore.system.keepalive import has_timed_out, seconds_since_close
 
 log = logging.getLogger(__name__)
 
-SOCKET_MODE: Final = 0o660  # as a node's: the group of the directory says who may connect
+SOCKET_MODE: Final = 0o660  # as at a node; the directory's group decides who may connect
 DRAIN_S: Final = 10.0
-# A stop leaves a connection alone until it is this old, so that one that was opened for a single
-# request can log in and send it. The next process starts so much later, and libraries wait only 1 s.
+# A stopping proxy spares a connection until it is this old, so that a client that connects for a
+# single request can log in and send it. This delays the next process, and some libraries wait only
+# 1 s.
 NEW_CLIENT_S: Final = 0.5
-_FIRST_FD: Final = 3  # of the sockets that systemd passes
+_FIRST_FD: Final = 3  # the first file descriptor that systemd passes
 _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
-_LAST_REPLIES_S: Final = 0.5  # the end of DRAIN_S, for the errors of unanswered requests
+_LAST_REPLIES_S: Final = 0.5  # the end of DRAIN_S is for sending errors to unanswered requests
 _DRAIN_POLL_S: Final = 0.02
 
-# The steps of a stop: pipelines end, undelivered elements go back, and the rest gets errors.
+# The phases of a stop must come in this order: pipelines end, undelivered elements are requeued,
+# and the remaining requests get errors.
 assert NEW_CLIENT_S + PIPELINE_END_S < DRAIN_S - RETURN_S < DRAIN_S - _LAST_REPLIES_S
 
 
@@ -60,7 +62,7 @@ class Proxy:
         self.monitor = Monitor(shared)
         self.watchdog = Watchdog(shared)
         self.is_stopping = False
-        self._has_successor = False  # a listening socket was inherited
+        self._has_successor = False  # systemd holds a listening socket for the next process
         self._servers = shared.servers
         self._socket_file: tuple[Path, os.stat_result] | None = None
 
@@ -75,7 +77,7 @@ class Proxy:
         return int(server.sockets[0].getsockname()[1])
 
     async def listen_at(self, path: Path) -> None:
-        """Accept clients on a socket file, which replaces that of a killed process. Raises ListenError."""
+        """Accept clients on a Unix socket, replacing a stale socket file. Raises ListenError."""
         try:
             _check_is_unused(path)
             loop = asyncio.get_running_loop()
@@ -91,7 +93,7 @@ class Proxy:
 
     async def adopt(self, sock: socket.socket) -> None:
         """Accept clients on a listening socket that systemd has passed."""
-        # Not ``create_unix_server``, which removes the file at the end since Python 3.13.
+        # Do not use ``create_unix_server``. Since Python 3.13 it removes the socket file on close.
         self._has_successor = True
         loop = asyncio.get_running_loop()
         self._servers.append(
@@ -104,7 +106,7 @@ class Proxy:
     def _admit(self, transport: asyncio.Transport) -> None:
         shared = self.shared
         sock = transport.get_extra_info("socket")
-        if has_timed_out(sock):  # it may have sent its writes again
+        if has_timed_out(sock):  # the client may have resent these writes on another connection
             log.warning("dropped the requests of a client that timed out before it was accepted")
             shared.listen_queues.on_timed_out(now_s(), gone_s=seconds_since_close(sock))
             transport.abort()
@@ -122,7 +124,7 @@ class Proxy:
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and the requests in flight are answered."""
-        async with asyncio.TaskGroup() as group:  # a bug in one of them ends the process
+        async with asyncio.TaskGroup() as group:  # an exception in either task ends the process
             tasks = [group.create_task(each.run()) for each in (self.monitor, self.watchdog)]
             await stop.wait()
             await self._drain()
@@ -133,7 +135,9 @@ class Proxy:
         self.shared.exit_s = now_s() + DRAIN_S
         until_s = self.shared.exit_s - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
-        if self._has_successor and self.shared.is_ready:  # else new clients would be slow too
+        # Keep accepting while the slow clients finish, but only if a node serves. Otherwise the new
+        # clients would be slow too.
+        if self._has_successor and self.shared.is_ready:
             await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
         await self._stop_accepting()
         if await self._stop_clients(until_s - now_s()):
@@ -144,14 +148,19 @@ class Proxy:
             len(self.shared.cleanups),
         )
         for client in [*self.clients]:
-            if client.upstream.session.awaits_reply:  # after a close, its library would resend
+            # Answer with errors, because after a bare close the library would send the requests
+            # again.
+            if client.upstream.session.awaits_reply:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
         await self._stop_clients(_LAST_REPLIES_S)
         for client in [*self.clients]:
             client.close_at_exit()
 
     def hand_out_elements(self) -> None:
-        """Before an immediate exit, give the workers the elements that only this process may have."""
+        """Before an immediate exit, deliver the popped elements whose ONCE ACK is unanswered.
+
+        The cluster may have applied the ACK, and then this process has the only copy.
+        """
         for client in [*self.clients]:
             if client.upstream.session.is_acknowledging:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
@@ -179,8 +188,9 @@ class Proxy:
         for server in self._servers:
             for sock in server.sockets:
                 asyncio.get_running_loop().remove_reader(sock.fileno())
-        # asyncio makes the transport one iteration after ``accept``, and drops the connection if its
-        # server is closed by then. It calls ``connection_made`` in the next.
+        # Wait for two iterations of the loop. asyncio creates the transport one iteration after
+        # ``accept``, and drops the connection if the server is closed by then. It calls
+        # ``connection_made`` one iteration later.
         for _ in range(2):
             await asyncio.sleep(0)
         self.close_listeners()
@@ -231,7 +241,7 @@ def _check_is_unused(path: Path) -> None:
 
 
 def _raise_file_limit() -> int:
-    """Raise the limit of open files as far as allowed, and return it. A client takes two."""
+    """Raise the limit of open files as far as allowed, and return it. Each client needs two."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
     while soft != resource.RLIM_INFINITY and wanted > soft:
@@ -246,14 +256,14 @@ def inherited_sockets() -> list[socket.socket]:
     """The listening sockets that systemd holds for this process. Raises ListenError."""
     count = os.environ.get("LISTEN_FDS", "")
     if os.environ.get("LISTEN_PID") != str(os.getpid()) or not count.isdecimal():
-        return []  # they may be meant for a parent
+        return []  # the variables may be meant for a parent process
     sockets = []
     for fd in range(_FIRST_FD, _FIRST_FD + int(count)):
         try:
             sockets.append(sock := socket.socket(fileno=fd))
             if sock.type != socket.SOCK_STREAM:
                 raise OSError("it is no stream socket")
-            sock.listen(socket.SOMAXCONN)  # fails for a connection
+            sock.listen(socket.SOMAXCONN)  # fails if systemd has passed a connected socket
         except OSError as error:
             raise ListenError(
                 f"can't listen on the inherited descriptor {fd}: {error.strerror or error}."

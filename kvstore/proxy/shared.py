@@ -44,7 +44,7 @@ class Counters:
 
 
 class NamedUpstream(Protocol):
-    """What a connection uses of another one's ``Upstream``, whose client id it has named."""
+    """The part of ``Upstream`` that is needed when another client refers to its client id."""
 
     @property
     def client_id(self) -> bytes: ...
@@ -62,20 +62,22 @@ class Shared:
     counters: Counters = field(default_factory=Counters)
     is_ready: bool | None = None  # whether a node serves, once the ``Monitor`` has asked
     exit_s: float = math.inf  # after SIGTERM, the time by which the process exits
-    node: KnownNode | None = None  # the last one that took a connection
-    last_failure: LinkError | None = None  # of that node
-    request_bytes_max: int = REQUEST_BYTES_MAX  # as that node has said
+    node: KnownNode | None = None  # the node that most recently accepted a connection
+    last_failure: LinkError | None = None  # why ``node`` has failed, for the log
+    request_bytes_max: int = REQUEST_BYTES_MAX  # as last reported by a node
     dead_host_s: int = DEAD_HOST_S  # how long a client's host may be silent, as a node has said
-    input_bytes: int = 0  # that wait unparsed, of all clients
+    input_bytes: int = 0  # the unparsed input of all clients
     pool: Pool | None = None  # with --pool
     watched: WatchList = field(default_factory=WatchList)
-    ready_sessions: dict[Session, None] = field(default_factory=dict)  # those that have a node
-    # The connections that have sent CLIENT ID, by the reply: see ``special_requests.py``.
+    # those with a ready connection
+    ready_sessions: dict[Session, None] = field(default_factory=dict)
+    # The upstreams of the clients that have sent CLIENT ID, keyed by the id that they were given.
     client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
-    servers: list[asyncio.Server] = field(default_factory=list)  # that accept applications
+    servers: list[asyncio.Server] = field(default_factory=list)  # the listeners for applications
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    cleanups: set[asyncio.Task[None]] = field(default_factory=set)  # those that SIGTERM waits for
+    # the tasks that SIGTERM waits for
+    cleanups: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.listen_queues = ListenQueues(self._listening_sockets, BACKLOG)
@@ -125,7 +127,7 @@ class Shared:
         if self.node is None or (self.node in self.cluster.balancers and node is not self.node):
             log.info("using node=%s", node)
         elif node is not self.cluster.node_in_use:
-            return  # it has failed since, or only this connection has gone there
+            return  # the node has failed since, or only this one connection uses it
         elif node is not self.node:
             self.counters.moves += 1
             reason = self.last_failure or "it is no member now"

@@ -1,7 +1,7 @@
 """The requests that the proxy answers itself, or changes. No I/O.
 
-Each waits until all earlier ones are answered, and is alone in flight. So it sees the connection's
-exact state, and its reply needs no reordering.
+Such a request waits until all earlier requests are answered, and is then the only one in flight. So
+the proxy knows the connection's exact state, and never has to reorder replies.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from kvstore.proxy.upstream import Upstream
 OK: Final = b"+OK\r\n"
 _NO_STREAM: Final = "ERR kv-proxy does not pass on {}: connect to a node itself"
 _REFUSALS: Final = {
-    # In the words of a server that lacks it, so that kvstore.redis goes on as with plain Redis.
+    # This reads like the error of a server without ONCE, so kvstore.redis treats the proxy as plain
+    # Redis.
     b"ONCE": encode_error("ERR unknown command 'ONCE': this is kv-proxy, which sends it itself"),
     **{
         name.encode(): encode_error(_NO_STREAM.format(name))
@@ -28,11 +29,12 @@ _REFUSALS: Final = {
     },
 }
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
-STREAMS_MAX: Final = 16  # in an XREAD whose ``$`` are replaced: each takes a round trip
+# The most streams in one XREAD whose ``$`` is replaced by an id. Each costs a round trip.
+STREAMS_MAX: Final = 16
 # How many further replies each mode of CLIENT REPLY drops.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
-# The argument after which these subcommands of CLIENT have a client's id.
+# The subcommands of CLIENT that take a client id, each with the keyword that precedes the id.
 _BEFORE_ID: Final = {
     b"UNBLOCK": b"UNBLOCK",
     b"KILL": b"ID",
@@ -54,26 +56,30 @@ class SpecialRequests:
     def __init__(self, shared: Shared, upstream: Upstream) -> None:
         self._shared, self._upstream = shared, upstream
         self._replies_to_drop: float = 0
-        self._known_ids: list[bytes] = []  # the replies to its CLIENT ID
+        self._known_ids: list[bytes] = []  # the ids that CLIENT ID has returned to this client
         # Whether the next request must go through ``execute``, even if it is an ordinary one.
         self.is_exclusive = False
 
     def execute(self, request: Request) -> bytes:
-        """Send or answer any request, while no other is unanswered. Returns the proxy's own reply."""
+        """Send a request, or answer it in the proxy. No other request may be unanswered.
+
+        Returns the proxy's own reply, or b"" if there is none.
+        """
         name, relay = request[0], self._upstream.relay
         relay.drops_replies = bool(self._replies_to_drop)
         self._replies_to_drop = max(self._replies_to_drop - 1, 0)
-        # It follows a special one, which may change what is dropped, or a skipped reply.
+        # The next request must come through here too if this one is special, since it may change
+        # the reply mode, or if this is the request whose reply CLIENT REPLY SKIP drops.
         self.is_exclusive = is_special(request) or (
             relay.drops_replies and not self._replies_to_drop
         )
         is_queued = bool(self._upstream.session.state.transaction)
-        if name in _REFUSALS and is_queued:  # EXEC must fail, too
+        if name in _REFUSALS and is_queued:  # inside MULTI, the refusal must make EXEC fail too
             self._send(ABORTS_TRANSACTION, lambda _: self._unless_dropped(_REFUSALS[name]))
         elif name in _REFUSALS or name == b"QUIT":
             return self._unless_dropped(_REFUSALS.get(name, OK))
         elif name == b"MONITOR" and relay.subscriptions and relay.subscriptions.is_monitor:
-            return b""  # as in Redis
+            return b""  # Redis does not answer a repeated MONITOR either
         elif name == b"RESET":
             self._send(request, self._on_reset)
         elif name == b"CLIENT" and not is_queued:
@@ -105,7 +111,8 @@ class SpecialRequests:
         arguments = unpack(request[1])
         match [argument.upper() for argument in arguments[1:]]:
             case [b"REPLY", mode] if mode in _REPLY_MODES:
-                # The session needs every reply. The node still checks the permission.
+                # The session needs every reply, so the proxy drops them itself. It sends CLIENT
+                # REPLY ON instead, so that the node still checks the permission.
                 self._send(_REPLY_ON, lambda reply: self._on_reply_mode(mode, reply))
             case [b"ID"]:
                 self._send(request, self._on_id)
@@ -124,7 +131,7 @@ class SpecialRequests:
         return b""
 
     def _on_id(self, reply: bytes) -> bytes:
-        """Let the id go on naming this connection, although a move gives it another."""
+        """Remember the reply to CLIENT ID, so that the id still works after a move to another node."""
         known_id, upstream = reply[1:-2], self._upstream
         if reply.startswith(b":") and known_id not in self._known_ids:
             self._known_ids.append(known_id)
@@ -142,7 +149,8 @@ class SpecialRequests:
 
 
 # ---- A blocking XREAD gets the stream's last id in place of ``$`` ----
-# Sent again after a move, ``$`` would stand for a later entry, and those in between would be skipped.
+# If the XREAD were sent again after a failover, ``$`` would mean a later entry, and the entries in
+# between would be skipped.
 
 
 def new_entry_streams(request: Request) -> list[tuple[bytes, int]]:
@@ -173,7 +181,7 @@ def send_from_last_ids(
 
     def take(reply: bytes) -> bytes:
         _, at = streams.pop()
-        match decode(reply):  # after an error, such as NOPERM, "$" stays
+        match decode(reply):  # after an error such as NOPERM, "$" is left as it is
             case []:
                 arguments[at] = b"0-0"
             case [[bytes(entry_id), _]]:

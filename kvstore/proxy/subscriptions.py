@@ -1,7 +1,7 @@
 """``Subscriptions``: tells a connection's messages from its replies. No I/O.
 
-A subscribing request is answered by a push for each channel, and RESP2 does not mark pushes. The
-proxy still has to count replies, because the connection may write, too.
+A subscribing request is answered by one push for each channel, and RESP2 does not mark pushes. The
+proxy still has to match replies to requests, because the same connection may also send writes.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from kvstore.proxy.reply_scanner import ERROR, PUSH
 _KIND: Final = re.compile(rb"[*>]\d+\r\n\$\d\d?\r\n([a-z]+)\r\n")
 _MONITORED: Final = re.compile(rb"\+\d+\.\d{6} \[")
 _MESSAGES: Final = (b"message", b"pmessage", b"smessage")
-_CHANNELS, _PATTERNS, _SHARD_CHANNELS = b"", b"p", b"s"  # the prefixes of their commands
+_CHANNELS, _PATTERNS, _SHARD_CHANNELS = b"", b"p", b"s"  # the prefixes of (P|S)SUBSCRIBE
 
 
 class Subscriptions:
-    """What a connection listens to. A subscribing request must be alone in flight."""
+    """A connection's subscriptions. A subscribing request must be the only one in flight."""
 
     def __init__(self) -> None:
         self._counts = dict.fromkeys((_CHANNELS, _PATTERNS, _SHARD_CHANNELS), 0)
         self.is_monitor = self._follows = False
         self.is_resp2 = False  # as of the last confirmation
-        self._command = b""  # the one in flight, in lower case
-        self._missing = 0  # its confirmations
+        self._command = b""  # the subscribing command in flight, in lower case
+        self._missing = 0  # how many of its confirmations are still due
 
     @property
     def is_subscribed(self) -> bool:
@@ -49,12 +49,13 @@ class Subscriptions:
     def expect(self, request: Request) -> None:
         """Prepare for the confirmations of a subscribing request."""
         self._command = request[0].lower()
-        # Without arguments, there is one for each subscription of that kind.
+        # Each argument gets a confirmation. UNSUBSCRIBE without arguments gets one for each
+        # subscription of its kind, and at least one.
         subscribed = self._counts.get(self._command.removesuffix(b"unsubscribe"), 0)
         self._missing = len(unpack(request[1])) - 1 or subscribed or 1
 
     def is_message(self, frame: bytes) -> bool:
-        """Whether a frame answers no request. Its first bytes suffice."""
+        """Whether a frame is a message and not a reply. The frame's first bytes are enough."""
         kind = found[1] if (found := _KIND.match(frame)) else b""
         if frame[0] == PUSH:
             return not self._confirms(kind)
@@ -89,7 +90,11 @@ class Subscriptions:
         return True
 
     def _count(self, prefix: bytes, confirmation: bytes) -> None:
-        """Take the number at a confirmation's end, which is one for channels and patterns together."""
+        """Update the number of subscriptions from a confirmation.
+
+        The number at the end of a confirmation counts channels and patterns together. Shard
+        channels are counted separately.
+        """
         count = int(confirmation.rpartition(b":")[2])
         if prefix != _SHARD_CHANNELS:
             count -= self._counts[_PATTERNS if prefix == _CHANNELS else _CHANNELS]

@@ -8,12 +8,12 @@ from typing import Final
 
 
 class UpstreamState(IntEnum):
-    """Whether it has a socket and a task, and who gets the node's frames."""
+    """The state of an upstream, which says whether it has a socket and a connecting task."""
 
-    DISCONNECTED = auto()  # neither; a request, or the watchdog, makes it connect
-    CONNECTING = auto()  # its task searches for a node, and reads the frames
+    DISCONNECTED = auto()  # no socket or task; a request or the watchdog makes it connect
+    CONNECTING = auto()  # a task searches for a node, and reads the node's frames
     READY = auto()  # no task; frames go to the application
-    BROKEN = auto()  # the node has ended the connection, and nothing is sent until it is known why
+    BROKEN = auto()  # the connection has failed; nothing is sent until the reason is known
     CLOSED = auto()  # the application's connection has ended
 
 
@@ -22,7 +22,8 @@ DISCONNECTED, CONNECTING, READY, BROKEN, CLOSED = UpstreamState
 # For each event, the next state. Any other combination is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[UpstreamState, UpstreamState]]] = {
     "connect": {DISCONNECTED: CONNECTING},
-    # The open socket needs requests of the proxy's own, as when the application's login has succeeded.
+    # The proxy has to send requests of its own on the open socket, for example after the
+    # application's login.
     "prepare": {READY: CONNECTING},
     "borrow": {DISCONNECTED: READY},  # from the pool
     "connected": {CONNECTING: READY},

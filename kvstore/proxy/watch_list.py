@@ -1,10 +1,11 @@
 """``WatchList``: the connections that the watchdog has to visit, so that idle ones cost nothing (G21).
 
-A connection puts itself on the list whenever something happens to it. The watchdog then visits it at
-each tick, until it waits for nothing any more. From then on it *rests*, and is filed under its node.
-Only a verdict on that node concerns it, and makes it join the queue of connections that have to move.
+A connection puts itself on the list whenever something happens to it. The watchdog then checks it
+at each tick, until it no longer waits for anything. From then on it *rests*: it is filed under its
+node, and is not checked. If the detector finds that this node has failed, its resting connections
+join the queue of connections that have to move.
 
-Rule: whatever gives a connection a deadline must put it on the list. This module does no I/O.
+Rule: any code that gives a connection a deadline must put it on the list. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -50,12 +51,12 @@ class WatchedClient(Protocol):
 class _Resting(NamedTuple):
     """The idle connections to one node."""
 
-    epoch: object  # The node replaces its own at each verdict.
+    epoch: object  # the node's epoch, which changes when it is suspected or has failed
     upstreams: dict[WatchedUpstream, None]
 
 
 class WatchList:
-    """The collections are dictionaries without values, because those keep their order."""
+    """The clients and upstreams that need checks or have to move. The dicts are ordered sets."""
 
     def __init__(self) -> None:
         self.clients: dict[WatchedClient, None] = {}
@@ -71,7 +72,7 @@ class WatchList:
             resting.upstreams.pop(upstream, None)
 
     def update(self) -> None:
-        """Queue the resting connections that a verdict concerns, and let those rest that are idle now."""
+        """Queue the idle connections of failed nodes for a move, and unlist the newly idle ones."""
         for node, resting in [*self._resting.items()]:
             if node.epoch is not resting.epoch:
                 self.to_move.update(self._resting.pop(node).upstreams)

@@ -14,11 +14,11 @@ from kvstore.failover.clock import now_s
 from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
-IDLE_MOVES_MAX: Final = 16  # at a time
-# While so many connections are moving already, only one idle one moves at each tick.
-# More would delay those with a request.
+IDLE_MOVES_MAX: Final = 16  # how many idle connections may move at once
+# While this many tasks are running already, only one idle connection moves per tick. More would
+# delay the connections that have a request.
 BUSY_MOVES_MAX: Final = 4
-EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024  # read ahead, for all slow subscribers
+EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024  # the read-ahead budget of all slow subscribers
 _TICKS_PER_SILENCE: Final = 5
 
 
@@ -48,7 +48,7 @@ class Watchdog:
         shared.listen_queues.cron(time_s)
         self._read_ahead()
         upstreams = [*self._watched.upstreams]
-        if has_verdict:  # the request that has waited longest gets the first turn
+        if has_verdict:  # the request that has waited longest reconnects first
             upstreams.sort(key=lambda each: each.silent_s(time_s), reverse=True)
         for upstream in upstreams:
             upstream.check(time_s)
@@ -63,11 +63,11 @@ class Watchdog:
         tasks_max = IDLE_MOVES_MAX if len(tasks) < BUSY_MOVES_MAX else len(tasks) + 1
         while watched.to_move and len(tasks) < tasks_max:
             upstream, _ = watched.to_move.popitem(last=False)
-            watched.upstreams[upstream] = None  # It rests again after the next tick.
+            watched.upstreams[upstream] = None  # check it once more at the next tick
             upstream.move_if_idle()
 
     def _read_ahead(self) -> None:
-        """Let slow subscribers get their tickets before their node has gone."""
+        """While a node is stopping, read ahead for slow subscribers, to get their tickets in time."""
         was_due = self._is_reading_ahead
         self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)
         if was_due or self._is_reading_ahead:

@@ -1,16 +1,18 @@
 """``WriteBarrier``: holds back reads and writes until the writes of the clients that have left are settled.
 
-A library that times out closes its connection, and goes on with another. A *leaver* is a client that
-has closed its side before a write was answered. A write is *settled* when it is answered, or fenced so
-that no node will ever execute it. A connection that reads keys waits like a *writer*: it may be checking
+A library that times out closes its connection, and goes on with another. Its old write must not
+take effect after its later requests. A *leaver* is a client that has closed its side before a write
+was answered. A write is *settled* when it is answered, or fenced so that no node will ever execute
+it. A *writer* is any client that reads or writes keys. Reads wait too, because they may be checking
 whether the leaver's write has happened.
 
-Rule 1: a leaver may only have half-closed its connection. So its writes go on, and it is dropped only
-if it gets no reply for --silence-timeout while another write waits.
-Rule 2: leavers write one after the other, in the order in which they have left. If they come faster
-than that, they write together: their queue would hold up all other writers.
-Rule 3: any other writer waits only for the clients that had left before it, so it can't starve.
-Rule 4: one writer fences for all. Otherwise each of a thousand would fence a thousand batches.
+Rule 1: a leaver may only have half-closed its connection, so its writes are still executed. It is
+dropped only if it gets no reply for --silence-timeout while another writer waits.
+Rule 2: leavers write one after the other, in the order in which they left. If more than
+ORDERED_LEAVERS_MAX pile up, they write concurrently, because their queue would hold up all writers.
+Rule 3: any other writer waits only for the clients that left before it, so it cannot starve.
+Rule 4: one writer sends the fence on behalf of all. Otherwise a thousand writers would each fence a
+thousand batches.
 """
 
 from __future__ import annotations
@@ -47,11 +49,12 @@ class WriteBarrier:
         self, cluster: KnownCluster, start: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         self._cluster, self._start = cluster, start
-        self._leavers: dict[Writer, None] = {}  # both in order of arrival
-        self._waiting: dict[Writer, None] = {}  # no leavers
+        self._leavers: dict[Writer, None] = {}  # an ordered set, in order of arrival
+        self._waiting: dict[Writer, None] = {}  # the held writers that are not leavers, in order
         self._is_running = self._is_pass_due = False
         self._has_changed = asyncio.Event()
-        self._fence: Callable[[], Awaitable[None]] | None = None  # while ``fence_soon`` is at work
+        # set while ``fence_soon`` is pending
+        self._fence: Callable[[], Awaitable[None]] | None = None
 
     @property
     def is_closed(self) -> bool:
@@ -68,7 +71,7 @@ class WriteBarrier:
         return True
 
     def notify(self) -> None:
-        """A writer has its fence, or is gone."""
+        """Wake the barrier's task, because a writer has completed its fence or has gone."""
         self._has_changed.set()
 
     def remove(self, writer: Writer) -> None:
@@ -93,7 +96,7 @@ class WriteBarrier:
                 self.hold(writer)
 
     def end_first_leaver_if_silent(self) -> None:
-        """Rule 1, on behalf of a writer that waits."""
+        """Drop the oldest leaver if its node is silent, because another writer is waiting."""
         if self._leavers:
             next(iter(self._leavers)).end_if_silent()
 
@@ -101,7 +104,11 @@ class WriteBarrier:
         return leaver is next(iter(self._leavers)) or len(self._leavers) > ORDERED_LEAVERS_MAX
 
     def _pass_leavers_soon(self) -> None:
-        """Not at once: a writer that is being closed has yet to record its batch as abandoned."""
+        """Schedule ``_pass_leavers`` for the next iteration of the loop.
+
+        It must not run now, because a client that is being closed has yet to record its batch as
+        abandoned.
+        """
         if not self._is_pass_due:
             self._is_pass_due = True
             asyncio.get_running_loop().call_soon(self._pass_leavers)
@@ -115,7 +122,11 @@ class WriteBarrier:
     # ---- Fences ----
 
     def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
-        """Call ``fence`` unless a writer fences first. The next may write through another proxy."""
+        """Call ``fence`` shortly, unless a writer sends a fence first.
+
+        The proxy cannot rely on a later writer, because the application's next write may go through
+        another proxy.
+        """
         if self._fence is None:
             self._start(self._fence_for_others())
         self._fence = fence
@@ -123,7 +134,7 @@ class WriteBarrier:
     async def _fence_for_others(self) -> None:
         fence = None
         try:
-            while fence is not self._fence:  # until no further write was abandoned meanwhile
+            while fence is not self._fence:  # repeat if another write was abandoned meanwhile
                 await asyncio.sleep(_CHECK_S)
                 if (fence := self._fence) is not None and self._cluster.abandoned:
                     await fence()
@@ -140,7 +151,7 @@ class WriteBarrier:
             self._is_running = False
 
     async def _run_round(self, writers: deque[Writer]) -> None:
-        """Settle the clients that have left so far, and let these writers pass."""
+        """Wait until the writes of the current leavers are settled, then let ``writers`` pass."""
         leavers = {*self._leavers}
         while leavers := leavers & self._leavers.keys():
             for leaver in leavers:
@@ -157,6 +168,8 @@ class WriteBarrier:
                 while (due := due & self._cluster.abandoned.keys()) and writer.is_at_barrier:
                     await self._await_change()
 
+    # The newest writer sends the fence, because its client is the least likely to time out
+    # meanwhile.
     async def _await_change(self) -> None:
         self._has_changed.clear()
         with suppress(TimeoutError):
