@@ -3,9 +3,12 @@
     from kvstore.redis import Redis
     r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
 
-``kvstore/failover/`` makes the decisions. ``connection.py`` drives it, through the sockets of
-``client.py`` or the streams of ``asyncio.py``. ``retry.py``, ``interruptions.py`` and ``pops.py`` end
-a call that has raised.
+``kvstore/failover/`` makes the decisions, and its docstring explains the design. ``connection.py``
+drives it, through the sockets of ``client.py`` or the streams of ``asyncio.py``. ``retry.py``,
+``interruptions.py`` and ``pops.py`` clean up after a call that has raised an exception.
+
+A *protected* connection is one of this package's, with failover and exactly-once writes. A *plain*
+server is one without sessions, such as Redis itself.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Celery on ``kvstore.redis``: an application class, its broker transport and its result backend.
 
-kombu polls the sockets of its BRPOP and its subscription itself. A failover replaces a socket, and
-that of a frozen node never becomes readable. The classes here handle both by overriding private
-methods, so this module refuses the releases of kombu and Celery that it was not tested with.
+kombu polls the sockets of its BRPOP and its subscription itself. That causes two problems: a
+failover replaces the socket, and the socket to a frozen node never becomes readable. The classes
+here solve both by overriding private methods. So this module refuses releases of kombu and Celery
+that it was not tested with.
 """
 
 from __future__ import annotations
@@ -59,7 +60,8 @@ _require_tested_release(kombu)
 def _apply_urls(client: Any) -> None:
     """Turn the URLs of a kombu connection into its first node, TLS settings and transport options.
 
-    kombu would choose TLS by the transport's name, and its own transport for the next URL of a list.
+    Left alone, kombu would decide on TLS by the transport's name, and would switch to its own
+    transport when it fails over to the next URL of a list.
     """
     is_tls = False
     if client.alt or "://" in (client.hostname or ""):
@@ -77,7 +79,7 @@ def _apply_urls(client: Any) -> None:
         client._init_params(**{**client._initial_params, "hostname": None, **given})
         client.transport_options = {**client.transport_options, **options}
         client.alt, client.cycle = [], None
-    if is_tls or client.ssl:  # kombu takes neither True nor an empty dictionary for TLS
+    if is_tls or client.ssl:  # kombu enables TLS only for a non-empty dict
         client.ssl = {**_VERIFY, **(client.ssl if isinstance(client.ssl, dict) else {})}
 
 
@@ -96,7 +98,8 @@ class _Channel(redis_transport.Channel):
         except redis.ConnectionError as error:
             if "CERTIFICATE_VERIFY_FAILED" not in str(error):
                 raise
-            # Celery's own transport accepts any certificate unless it is told otherwise.
+            # Add a hint, because users who come from Celery's own transport may never have named a
+            # CA: it accepts any certificate by default.
             raise redis.ConnectionError(
                 f"{error} Name the cluster's CA with ssl_ca_certs, in the URL or in broker_use_ssl"
             ) from error
@@ -109,9 +112,10 @@ class _Channel(redis_transport.Channel):
         return ConnectionPool(**own_options(self.connection.client.transport_options), **options)
 
     def _polled_class(self, base: Any) -> type:
-        """A connection class that unregisters its socket before closing it.
+        """Return a connection class that unregisters its socket before closing it.
 
-        kombu's own class does so afterwards, which leaves the poller with a stale descriptor.
+        kombu's own class unregisters it afterwards, which leaves the poller with a stale
+        descriptor.
         """
         channel, poller = self, self.connection.cycle
 
@@ -128,7 +132,8 @@ class _Channel(redis_transport.Channel):
         return PolledConnection
 
     def _subscribe(self) -> None:
-        # PubSub registers this only for a connection that it takes itself, and kombu gives it one.
+        # This callback subscribes again after a failover. PubSub registers it only on a connection
+        # that it takes from the pool itself, but kombu hands it one.
         self.subclient.connection.register_connect_callback(self.subclient.on_connect)
         super()._subscribe()
 
@@ -139,7 +144,7 @@ class _Channel(redis_transport.Channel):
             super()._brpop_start(*args, **options)
 
     def check_connections(self) -> bool:
-        """Leave a silent node, and read what is buffered. Returns whether it delivered a message."""
+        """Check for a silent node and read buffered replies. Return whether a message arrived."""
         if not self.qos.can_consume():
             return False
         is_delivered = bool(self._in_listen and self._in_listen.can_read(0) and self._receive())
@@ -155,7 +160,7 @@ class _Poller(redis_transport.MultiChannelPoller):
     loop: Any = None
 
     def unregister_socket(self, sock: socket.socket | None) -> None:
-        """Stop polling a socket. kombu registers its successor before the next poll."""
+        """Stop polling a socket. kombu registers the new socket before the next poll."""
         for key, registered in list(self._chan_to_sock.items()):
             if sock is not None and registered is sock:
                 del self._chan_to_sock[key]
@@ -219,7 +224,7 @@ class Transport(redis_transport.Transport):
 
 
 class _ResultConsumer(redis_backend.ResultConsumer):
-    """Also polls the stored results while a caller waits, since a failover can lose a message."""
+    """A result consumer that also polls the stored results, as a failover can lose a message."""
 
     _polled_s = 0.0
 

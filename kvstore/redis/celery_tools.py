@@ -1,7 +1,8 @@
 """Hooks in the tools that bypass Celery's transport: ``celery report``, Flower and RedBeat.
 
-Each reads the broker's URL itself, and has no setting for another client. So ``celery.py`` replaces
-one function in each. The broker and RedBeat client of any other application stay as they are.
+Each of these tools reads the broker's URL itself, and has no setting for another client class. So
+``celery.py`` installs a hook that replaces one function in each. Applications that do not use
+``kvstore.redis`` keep their usual broker and RedBeat client.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _MASK: Final = "*" * 8  # as in Celery's reports
 
 
 def own_options(*sources: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of ``kvstore.redis`` in the sources. Later ones win, but ``nodes`` add up."""
+    """Merge the ``kvstore.redis`` options of the sources. Later ones win, but ``nodes`` add up."""
     options = {name: each[name] for each in sources for name in OWN_OPTIONS if name in each}
     given = [each.get("nodes") or () for each in reversed(sources)]
     nodes = [text for each in given for text in ([each] if isinstance(each, str) else each)]
@@ -35,7 +36,11 @@ def own_options(*sources: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def hook_reports() -> None:
-    """Mask the passwords that Celery misses: in a query, or with several nodes or a class's name."""
+    """Make Celery's reports mask the passwords that they would otherwise show.
+
+    Celery misses a password in a URL's query, and in a URL that has several nodes or is prefixed
+    with a class name.
+    """
     filter_settings = celery_utils.filter_hidden_settings
 
     def filter_hidden_settings(settings: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -63,9 +68,9 @@ def _hook_sanitize_url(module: Any, default_mask: str) -> None:
 
 
 class BrokerUrl(str):
-    """The URL of the broker's first node, which also leads Flower to the other nodes."""
+    """The URL of the broker's first node, with a connection through which Flower reaches all."""
 
-    connection: Any  # kombu's
+    connection: Any  # a kombu connection
 
 
 class _FlowerBroker:
@@ -83,7 +88,7 @@ class _FlowerBroker:
 
 
 def url_for_flower(url: str, connection: Any) -> BrokerUrl:
-    """The URL, for which Flower's factory ``Broker`` from now on uses the connection."""
+    """Return the URL as a ``BrokerUrl``, and patch Flower to use ``connection`` for it."""
     module = sys.modules.get("flower.utils.broker")
     if module is not None and module.Broker.__new__.__module__ != __name__:
         flower_broker = module.Broker.__new__
@@ -103,7 +108,11 @@ def url_for_flower(url: str, connection: Any) -> BrokerUrl:
 
 
 def hook_redbeat(app_class: type, transport_class: type) -> None:
-    """Give applications ``redbeat_redis``. RedBeat makes a plain client only while that is None."""
+    """Make RedBeat use a client with failover.
+
+    This adds the lazy attribute ``redbeat_redis`` to Celery applications. RedBeat creates its own
+    plain client only if that attribute is None.
+    """
 
     class LazyRedbeatClient:
         def __get__(self, app: Any, owner: type | None = None) -> Any:
@@ -127,7 +136,11 @@ def hook_redbeat(app_class: type, transport_class: type) -> None:
 
 
 def _require_supported_redbeat(conf: Any) -> None:
-    """Raises ImportError. RedBeat would swallow an AttributeError, and make a plain client."""
+    """Raise ImportError if RedBeat is too old.
+
+    Without this check, RedBeat would swallow the resulting AttributeError, and silently create a
+    client without failover.
+    """
     if not hasattr(conf, "is_key_in_conf"):
         raise ImportError(
             "this release of RedBeat is too old for kvstore.redis.celery, and would have no"
@@ -146,11 +159,11 @@ def _broker_nodes(broker: Any) -> list[Address]:
 
 
 def _redbeat_client(redbeat: Any, conf: Any, url: str, broker: Any) -> Any:
-    """RedBeat's client. In the cluster of ``broker``, it has the broker's nodes and TLS."""
+    """Create RedBeat's client. If ``broker`` is given, inherit its nodes and TLS settings."""
     given = dict(conf.redbeat_redis_options)
     retry_period_s = given.pop("retry_period", None)
     if not conf.is_key_in_conf("redbeat_redis_options"):
-        given = {}  # they are the transport's, and mean nothing to a client
+        given = {}  # RedBeat fell back to the transport's options, which a client cannot use
     options = {**given, "decode_responses": True}
     tls = (broker and broker.ssl) or {}
     if broker is not None:

@@ -86,7 +86,7 @@ class Connection(RedisPyConnection, redis.Connection):
             is_sent = self._send_now(requests)
         except redis.DataError:
             raise
-        except BaseException:  # an interrupt: half a request may be on the wire
+        except BaseException:  # after an interrupt, half a request may be on the wire
             self.disconnect()
             raise
         if not is_sent:
@@ -101,7 +101,7 @@ class Connection(RedisPyConnection, redis.Connection):
         closes = self._closes
         try:
             reply = super().read_response(disable_decoding, disconnect_on_error=False)
-            if closes != self._closes:  # the request has gone with the connection
+            if closes != self._closes:  # another thread closed the connection, dropping the request
                 raise self._closed_error()
             self._node.detector.heard_s = now_s()
             reply = session.on_reply(reply)
@@ -114,7 +114,7 @@ class Connection(RedisPyConnection, redis.Connection):
         try:
             return complete(self._read(read, deadline, failure=failure, reply=reply))
         finally:
-            del failure  # its traceback refers to this frame
+            del failure  # breaks a reference cycle through the traceback
 
     def _read_with_options(self, disable_decoding: bool, options: dict[str, Any]) -> Any:
         if self._is_direct():
@@ -147,21 +147,23 @@ class Connection(RedisPyConnection, redis.Connection):
     # ---- I/O for ``RedisPyConnection`` ----
 
     def _io_caller(self) -> object:
-        return threading.get_ident()  # with gevent, that of the greenlet
+        return threading.get_ident()  # with gevent, this identifies the greenlet
 
     def _io_set_timeout(self, timeout_s: float | None) -> None:
         self.socket_timeout = timeout_s
         self._sock.settimeout(timeout_s)
-        self._parser.on_connect(self)  # it keeps a copy of the timeout
+        self._parser.on_connect(self)  # the parser keeps its own copy of the timeout
 
     def _io_write(self, data: bytes | memoryview) -> int:
         if (sock := self._sock) is None:
-            return len(data)  # the next read fails
+            return len(data)  # pretend success; the next read reports the failure
         return int(sock.send(data))
 
     async def _io_read(self, timeout_s: float, **options: Any) -> Any:
         sock = self._open_socket()
-        if self._silence is not None:  # redis-py would parse a partial reply anew after each wait
+        # After a timeout, wait for new bytes first. Otherwise redis-py would parse a partial reply
+        # from its start after each wait.
+        if self._silence is not None:
             if not _is_readable(sock, timeout_s):
                 raise redis.TimeoutError("no data")
             self._on_heard()
@@ -171,7 +173,7 @@ class Connection(RedisPyConnection, redis.Connection):
         finally:
             try:
                 sock.settimeout(self.socket_timeout)
-            except OSError as error:  # another thread may have closed it
+            except OSError as error:  # another thread may have closed the socket
                 raise_interruption(error)
 
     def _open_socket(self) -> socket.socket:
@@ -217,7 +219,7 @@ class _CleanPool(redis.ConnectionPool):
 
 
 class ConnectionPool(_CleanPool):
-    """A pool of protected connections. Its URL may name several nodes."""
+    """A pool of connections with failover. Its URL may name several nodes."""
 
     def __init__(
         self,
@@ -234,7 +236,7 @@ class ConnectionPool(_CleanPool):
 
 
 class BlockingConnectionPool(_CleanPool, redis.BlockingConnectionPool):
-    """A pool of protected connections that waits for a free one. Its URL may name several nodes."""
+    """Like ``ConnectionPool``, but it waits for a free connection when all are in use."""
 
     def __init__(
         self, max_connections: int = 50, timeout: float | None = 20, **options: Any
@@ -247,7 +249,7 @@ class BlockingConnectionPool(_CleanPool, redis.BlockingConnectionPool):
 
 
 class _Pipeline(redis.client.Pipeline):
-    """A pipeline that requeues the elements of its blocking pops if it fails to return them."""
+    """A pipeline that puts the elements of its blocking pops back if ``execute`` raises."""
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
         pops = CallPops()
@@ -259,7 +261,7 @@ class _Pipeline(redis.client.Pipeline):
 
 
 class Redis(redis.Redis):
-    """A ``redis.Redis`` whose connections are protected, whichever constructor made it."""
+    """A ``redis.Redis`` with failover and exactly-once writes, however it is created."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         arguments = _CLASSES.client_options(args, dict(options))
@@ -267,7 +269,7 @@ class Redis(redis.Redis):
         given = (*args, options.get("connection_pool"))
         self.auto_close_connection_pool = not any(each is self.connection_pool for each in given)
         if self.auto_close_connection_pool:
-            self.connection_pool.__class__ = ConnectionPool  # redis-py has built it
+            self.connection_pool.__class__ = ConnectionPool  # redis-py created a plain pool
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         if command_name(args[0]) not in BLOCKING_POPS:
@@ -281,7 +283,8 @@ class Redis(redis.Redis):
 
     def pipeline(self, *args: Any, **options: Any) -> redis.client.Pipeline:
         pipeline = super().pipeline(*args, **options)
-        if type(pipeline) is redis.client.Pipeline:  # and not that of another base class
+        # leave the pipeline of another base class alone
+        if type(pipeline) is redis.client.Pipeline:
             pipeline.__class__ = _Pipeline
         return pipeline
 

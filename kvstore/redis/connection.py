@@ -1,14 +1,16 @@
 """``RedisPyConnection``: drives ``kvstore.failover`` for one of redis-py's connections.
 
 The logic is written once, as coroutines over a few ``_io_`` methods. ``asyncio.py`` awaits them.
-``client.py`` gives them blocking I/O, so they never suspend and need no event loop. A request that
-meets no trouble uses none of them: see ``_send_now`` and each subclass's ``read_response``.
+``client.py`` gives them blocking I/O, so they never suspend and need no event loop. On the fast
+path a request runs no coroutine at all: see ``_send_now`` and each subclass's ``read_response``.
 
-Rule 1: redis-py never sends a write again. Its ``retry`` would make it a new request.
+Rule 1: redis-py must never send a write again, because its ``retry`` would make it a new request,
+which the cluster cannot recognize as a duplicate.
 Rule 2: an error closes the connection, and says whether a write may have taken effect.
-Rule 3: redis-py's own methods run unchanged during its handshake, and with a plain server.
-Rule 4: an exception can come at any line. Nothing is repaired after one: the connection is closed,
-here or else by ``retry.py`` or the pool, and the application gets its own exception.
+Rule 3: redis-py's own methods run unchanged during its handshake, and with a *plain* server, which
+is one without sessions, such as Redis.
+Rule 4: a signal handler can raise an exception at any line. The connection is not repaired after
+that, but closed: here, or else by ``retry.py`` or the pool. The application gets its own exception.
 """
 
 from __future__ import annotations
@@ -70,26 +72,28 @@ from kvstore.redis.requests import PackedRequests, command_name
 log = logging.getLogger(__name__)
 
 _CONNECT_POLL_S: Final = 0.01
-_ABANDONED_S_MIN: Final = 0.02  # a healthy node may take that long
-_BUSY_FACTOR: Final = 4  # for the timeout of a handshake
-_HANDSHAKE_FACTOR: Final = 3  # for a first attempt: the detector's two timeouts, and one for TLS
+_ABANDONED_S_MIN: Final = 0.02  # a shorter interrupted wait is normal even for a healthy node
+_BUSY_FACTOR: Final = 4  # multiplies the handshake's timeout at a node that is busy
+# A first handshake may take this many of the detector's timeouts: the usual two, and one for TLS.
+_HANDSHAKE_FACTOR: Final = 3
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
 
 def _blocking_connection(class_name: str, **options: Any) -> Any:
-    return getattr(import_module("kvstore.redis"), class_name)(**options)  # which imports this
+    # Import at call time, because the package imports this module.
+    return getattr(import_module("kvstore.redis"), class_name)(**options)
 
 
 class RedisPyConnection(FailoverConnection):
-    """A mixin that stands before one of redis-py's connection classes."""
+    """A mixin that adds failover to a redis-py connection class, which follows it in the MRO."""
 
-    # From the subclass.
+    # Set by the subclass.
     _no_retry: ClassVar[Any]
     _retry_class: ClassVar[Any]
     _probe_class: ClassVar[Any] = redis.Connection
     _blocking_class_name: ClassVar[str] = "Connection"
 
-    # From redis-py's class.
+    # Provided by redis-py's class.
     host: Any
     port: Any
     db: Any
@@ -117,8 +121,8 @@ class RedisPyConnection(FailoverConnection):
         self._decodes = bool(options.get("decode_responses"))
         self._is_plain = False  # connected to a server without sessions
         self._connector: object = None  # the thread or task that is connecting
-        self._closes = 0  # by the caller, who may be another thread
-        self._closed_in_write = False  # the last time
+        self._closes = 0  # how often the application, in any thread, has closed it
+        self._closed_in_write = False  # whether the last close interrupted a write
         self._checked_closes = -1  # ``_closes`` when a pool last checked the connection
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
@@ -144,7 +148,7 @@ class RedisPyConnection(FailoverConnection):
 
     @property
     def _connect_callbacks(self) -> list[Any]:
-        """redis-py's list, hidden from its handshake: the callbacks wait until a node is chosen."""
+        """redis-py's connect callbacks. They are hidden until the search has settled on a node."""
         return [] if self._is_connector() else self._callbacks
 
     @_connect_callbacks.setter
@@ -163,24 +167,24 @@ class RedisPyConnection(FailoverConnection):
         return packed
 
     def _is_direct(self) -> bool:
-        """Whether a call goes straight to redis-py (rule 3)."""
+        """Whether calls go straight to redis-py: with a plain server, or during the handshake."""
         return self._is_plain or self._is_connector()
 
     def _is_connector(self) -> bool:
         return self._connector is not None and self._connector == self._io_caller()
 
     def _skips_check(self) -> bool:
-        """Whether a pool's check is the first since it has connected, and so must not find a close.
+        """Whether to skip the pool's ``can_read`` check, because the connection is new.
 
-        A stopping node may close a new connection at once. The pool would raise at the second such
-        close, while a request moves to another node.
+        A stopping node may close a new connection at once. If the pool's check saw that twice, it
+        would raise. Without the check, the request finds the close and moves to another node.
         """
         is_first, self._checked_closes = self._checked_closes != self._closes, self._closes
         is_idle = not (self.awaits_reply or self._session.is_streaming)
         return is_first and is_idle and self._is_ready and not self._session.state.is_tracking
 
     def _is_subscriber(self) -> bool:
-        """Whether this is an open connection that gets messages instead of counted replies."""
+        """Whether this is an open connection that receives pushed messages, as after SUBSCRIBE."""
         if self._is_plain:
             return bool(self._callbacks)
         return self._is_ready and self._session.is_streaming and not self._session.queued
@@ -200,10 +204,11 @@ class RedisPyConnection(FailoverConnection):
     # ---- Sending ----
 
     def _must_defer(self, requests: list[Request]) -> bool:
-        """Queue a subscriber's requests if they have interrupted its own move to another node.
+        """Queue a subscriber's requests if they arrive in the middle of its own handshake.
 
-        The garbage collector can run a finalizer that unsubscribes, as that of Celery's results does.
-        Sent at once, its reply would be taken for one of the handshake.
+        That happens when the garbage collector runs a finalizer that unsubscribes, as Celery's
+        results do. If the request were sent at once, its reply would be mistaken for a reply of the
+        handshake.
         """
         if not (requests and requests[0][0] in STREAMING and self._is_connector()):
             return False
@@ -211,9 +216,10 @@ class RedisPyConnection(FailoverConnection):
         return True
 
     def _send_now(self, requests: list[Request]) -> bool:
-        """Take the requests, and send them if that needs no waiting. Else ``_send_rest`` is due.
+        """Queue the requests, and send them if that is possible without waiting.
 
-        Raises DataError, and takes none, if one is unsupported.
+        If this returns False, the caller must run ``_send_rest``. If a request is unsupported, this
+        raises DataError and queues none of them.
         """
         session = self._session
         if not (session.in_flight or session.is_streaming):
@@ -229,7 +235,11 @@ class RedisPyConnection(FailoverConnection):
         return self._io_write_unsent()
 
     def _check_countable(self, request: Request, requests: list[Request]) -> None:
-        """Raise DataError unless the replies can be counted, or no write depends on that."""
+        """Raise DataError if this request would make it impossible to match writes with replies.
+
+        That applies to CLIENT REPLY OFF and SKIP, and to SUBSCRIBE and the like in a pipeline with
+        writes. Without writes, such a command switches the session to streaming.
+        """
         (name, data), session = request, self._session
         if name == b"CLIENT":
             arguments = [each.upper() for each in unpack(data)[1:]]
@@ -250,13 +260,15 @@ class RedisPyConnection(FailoverConnection):
             count = self._io_write(data)
         except OSError as error:
             raise_interruption(error)
-            # After another error the next read fails too, and begins the failover.
+            # After a timeout, nothing was sent. After any other error, drop the data: the next read
+            # fails too, and starts the failover.
             count = 0 if isinstance(error, TimeoutError) and not error.errno else len(data)
         self._unsent = b"" if count == len(data) else memoryview(data)[count:]
         return not self._unsent
 
     async def _send_rest(self) -> None:
-        # A subscriber is moved by its reader, which may be another thread.
+        # Leave a failed node before sending. A subscriber is not moved here but by its reader,
+        # which may be another thread.
         if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
@@ -264,9 +276,9 @@ class RedisPyConnection(FailoverConnection):
     # ---- Reading ----
 
     async def _read_pop(self, read: Reader, deadline: Deadline, *, closes: bool) -> Any:
-        """``_read`` for a blocking pop, whose element is decoded only when it is acknowledged.
+        """Read the reply to a blocking pop, and decode it only after it is acknowledged.
 
-        One that can't be decoded is not requeued: it would block its queue for ever.
+        An element that cannot be decoded is not requeued, because it would block its queue forever.
         """
         reply = await self._read(partial(read, disable_decoding=True), deadline, closes=closes)  # type: ignore[call-arg]
         try:
@@ -290,9 +302,10 @@ class RedisPyConnection(FailoverConnection):
         failure: BaseException | None = None,
         reply: Any = PENDING,
     ) -> Any:
-        """The caller's next reply, or PENDING at the end of a poll.
+        """Return the caller's next reply, or PENDING if a poll has timed out.
 
-        The subclass may have tried already, and got a ``failure``, or a ``reply`` that ends a batch.
+        The subclass's fast path may have tried to read already. It then passes the ``failure`` that
+        it got, or the ``reply`` if that has ended a batch and more requests are queued.
         """
 
         close_count = self._closes
@@ -305,7 +318,7 @@ class RedisPyConnection(FailoverConnection):
             except exceptions.ResponseError as error:
                 self._on_heard()
                 received = self._error_reply(error)
-            self._check_not_closed(close_count)  # the request has gone with the connection
+            self._check_not_closed(close_count)  # a close by another thread drops the request
             self._outage = None
             return self._session.on_reply(received)
 
@@ -326,11 +339,11 @@ class RedisPyConnection(FailoverConnection):
             try:
                 raise reply
             finally:
-                del reply  # the traceback refers to this frame
+                del reply  # breaks a reference cycle through the traceback
         return reply
 
     def _error_reply(self, error: exceptions.ResponseError) -> exceptions.ResponseError:
-        """The error for the caller. Raises a LinkError for those that end the batch."""
+        """Translate an error reply for the caller. Raises a LinkError if it ends the batch."""
         text = str(error)
         self._check_batch_goes_on(text)
         if not is_lost_reply(text):
@@ -347,7 +360,10 @@ class RedisPyConnection(FailoverConnection):
     async def _run(
         self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline, *, closes: bool = True
     ) -> Any:
-        """Connect, send what is due, and ``read`` until it has a result, on any number of nodes."""
+        """Connect, send the queued requests, and call ``read`` until it has a result.
+
+        This fails over as often as needed, and translates a final error for the caller.
+        """
         try:
             return await self._run_with_failover(read, deadline)
         except DeadlineError:
@@ -366,23 +382,33 @@ class RedisPyConnection(FailoverConnection):
         try:
             raise error
         finally:
-            del error  # the traceback refers to this frame
+            del error  # breaks a reference cycle through the traceback
 
     def _must_hand_out(self, error: BaseException) -> bool:
-        """Whether it gives up on the ONCE ACK of the caller's last request: see ``pops.py``."""
+        """Whether to return a popped element although no node has confirmed its ONCE ACK.
+
+        That is done when the failover gives up, and the pop was the caller's last request. Raising
+        an error instead could lose the element: see ``pops.py``.
+        """
         session = self._session
         gives_up = isinstance(error, GaveUpError | UnresumableError)
         is_last = session.is_acknowledging and not session.queued
         return gives_up and is_last and self._can_move() and find_interruption(error) is None
 
     def _hand_out_element(self) -> Any:
-        """Return the pop's reply. The next request searches for a node, and keeps the connection's state."""
+        """Return the reply of the unconfirmed pop.
+
+        The connection keeps its state, and its next request searches for a node again.
+        """
         log.warning(UNCONFIRMED_POP)
         self._is_ready, self._outage = False, None
         return self._session.on_reply(1)
 
     def _on_abandoned(self) -> None:
-        """Ask the detector if a cancellation or a signal has ended a wait. It may be a timeout."""
+        """Have the node probed, because a cancellation or a signal has ended a wait for it.
+
+        That may have been the application's own timeout, and so a sign that the node hangs.
+        """
         detector, silence_s = self._node.detector, self._options.silence_s
         is_due = not (self._is_ready and self._session.is_blocked)
         if is_due and detector.heard_s <= self._heard_s < now_s() - _ABANDONED_S_MIN:
@@ -393,7 +419,11 @@ class RedisPyConnection(FailoverConnection):
             self._is_ready, self._connector = False, None
 
     def _may_read_on(self, error: BaseException) -> bool:
-        """Whether an interrupted read leaves a clean connection. A cancellation comes in a wait."""
+        """Whether the connection is still usable after this exception has interrupted a read.
+
+        A subscriber's is. So is a connection whose task was cancelled, because a cancellation
+        arrives only at an ``await``.
+        """
         if isinstance(error, exceptions.RedisError):
             return False
         return self._is_subscriber() or (self._is_ready and isinstance(error, CancelledError))
@@ -416,7 +446,9 @@ class RedisPyConnection(FailoverConnection):
                 if (result := await read()) is not PENDING:
                     return result
             except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
-                raise  # the reply to a request: in session mode only a script says LOADING
+                # These are replies to the caller's request, and no failures of the node. In session
+                # mode, only a script can reply LOADING.
+                raise
             except Exception as error:
                 raise_interruption(error)
                 if may_follow_close(error):
@@ -430,7 +462,7 @@ class RedisPyConnection(FailoverConnection):
                     raise self._lost_error(error) from error
 
     def _can_move(self) -> bool:
-        """Whether a failover would leave the caller with nothing missed that it must know of."""
+        """Whether the connection can fail over unnoticed, without losing state that matters."""
         session = self._session
         if session.is_streaming:  # redis-py's PubSub subscribes again in a connect callback
             return any(each() for each in self._callbacks)
@@ -442,7 +474,7 @@ class RedisPyConnection(FailoverConnection):
 
     async def _reconnect(self, deadline: Deadline, closes: int) -> None:
         """Try the nodes in turn until one takes over."""
-        while self._connector is not None:  # a subscriber may have a reader and a writer
+        while self._connector is not None:  # a subscriber's other thread may be connecting
             await self._io_sleep(_CONNECT_POLL_S)
             deadline.check()
         if self._is_ready or self._is_plain:
@@ -468,17 +500,17 @@ class RedisPyConnection(FailoverConnection):
             await self._io_connect()
         else:
             timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
-            if (
-                self._may_fail_over_early and outage.last_failure is None
-            ):  # nothing else would end a hang
+            # The detector cannot interrupt redis-py's handshake, so only this timeout ends a hang.
+            if self._may_fail_over_early and outage.last_failure is None:
                 timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)
 
     def _may_queue(self, outage: Outage) -> bool:
-        """Whether this is a move to a node that was just heard, and so is busy with others' moves.
+        """Whether the handshake may be queued behind others, and so deserves a longer timeout.
 
-        No verdict can interrupt redis-py's handshake, so any other one keeps its short timeout.
+        That is so in a failover to a node that was just heard from. Any other handshake keeps its
+        short timeout, because the detector cannot interrupt it.
         """
         is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
         return is_heard and outage.is_move_to(self._node)
@@ -493,19 +525,25 @@ class RedisPyConnection(FailoverConnection):
         except (exceptions.TimeoutError, TimeoutError):
             count = address_count(self._node) if self._is_blocking else 1
             if ran_late(self._heard_s, count * timeout_s):
-                self._on_sent()  # that time is no evidence against the node
+                self._on_sent()  # this process was paused, which is not the node's fault
             raise
 
     async def _go_on_without_session(
         self, refusal: ReplyError, outage: Outage, deadline: Deadline
     ) -> None:
-        """Go on like redis-py, unless that would take a guarantee from a request."""
+        """Fall back to redis-py's behavior at a server without sessions.
+
+        Raises a LinkError instead if a pending write, WATCH or MULTI needs a session, or if another
+        node may still offer one.
+        """
         session, cluster = self._session, self._cluster
         if is_login_error(refusal):
             raise refusal
         if self._node not in cluster.given:  # another server has taken a learned address
             raise LinkError(f"{self._node} has no sessions: {refusal}")
-        await self._ask(READ, deadline)  # raises at an older witness, which knows no ONCE either
+        # An old witness also lacks ONCE, but has no data. This read raises there, so that it is not
+        # mistaken for plain Redis.
+        await self._ask(READ, deadline)
         outage.has_logged_in = True
         needs_session = session.is_in_write or session.state.watches or session.state.transaction
         if needs_session or (cluster.has_sessions and not outage.has_tried_all):
@@ -518,7 +556,7 @@ class RedisPyConnection(FailoverConnection):
             warnings.warn(text, NotExactlyOnceWarning, stacklevel=1)
             cluster.has_warned = True
         await self._restore_watches(deadline)
-        session.requeue()  # reads
+        session.requeue()  # only reads can be in flight here
         self.socket_connect_timeout = self._plain_timeouts_s[1]
         cluster.has_sessions, self._is_plain = False, True
         self._io_set_timeout(self._plain_timeouts_s[0])
@@ -526,7 +564,7 @@ class RedisPyConnection(FailoverConnection):
     # ---- The caller's errors ----
 
     def _for_caller(self, error: BaseException) -> BaseException:
-        """redis-py's error, or one of ``errors.py``, in place of one of ``kvstore.failover``."""
+        """Translate an error of ``kvstore.failover`` into one that the application should see."""
         translated: BaseException
         if isinstance(error, ConnectTimeoutError):
             return self._timeout_error()
@@ -575,7 +613,7 @@ class RedisPyConnection(FailoverConnection):
         raise NotImplementedError
 
     def _io_write(self, data: bytes | memoryview) -> int:
-        """Write the start of ``data``, and return its length."""
+        """Write as much of ``data`` as the socket takes, and return the number of bytes written."""
         raise NotImplementedError
 
     async def _io_connect(self) -> None:

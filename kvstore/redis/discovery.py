@@ -26,19 +26,20 @@ from kvstore.redis.failures import failure_of
 from kvstore.redis.options import comparable, failover_options, login_options
 from kvstore.redis.tls import SharingConnection
 
-CLUSTERS_MAX: Final = 100  # beyond it, lists that no connection uses are forgotten
-# A subclass that overrides one of these reaches the nodes in a way that its options don't describe.
+CLUSTERS_MAX: Final = 100  # above this, clusters without connections are forgotten
+# A subclass that overrides one of these methods connects in its own way, which the discovery thread
+# could not reproduce from the options.
 _TRANSPORT_METHODS: Final = {"_connect", "_wrap_socket_with_ssl", "_connection_arguments"}
 
 
 class RefreshedCluster(DiscoveringCluster):
-    """The nodes that the cluster has named to one login, and the thread that asks for them."""
+    """A cluster's nodes as discovered with one login, and the thread that refreshes them."""
 
     def __init__(self, given: list[KnownNode], make_connection: Callable[..., Any]) -> None:
         super().__init__(given)
-        self.make_connection = make_connection  # a blocking one, from host and port
+        self.make_connection = make_connection  # creates a blocking connection to a host and port
         self.connections: weakref.WeakSet[object] = weakref.WeakSet()  # open or not
-        self.refreshers: dict[int, _RefresherThread] = {}  # the running one, by process id
+        self.refreshers: dict[int, _RefresherThread] = {}  # the running thread, by process id
         self.has_connected = False
         self._has_warned_of_version = False
 
@@ -57,7 +58,8 @@ class RefreshedCluster(DiscoveringCluster):
     def start_refresher(self, *, waits: bool = False) -> None:
         """Start the thread, unless it is running or not needed."""
         if self.has_connected and self.connections and os.getpid() not in self.refreshers:
-            # ``Thread.start`` waits, which would block an event loop, or run gevent's inside a fork.
+            # Avoid ``Thread.start``, which waits for the new thread. That would block an event
+            # loop, or run gevent's loop inside a fork handler.
             _thread.start_new_thread(_RefresherThread(self).run, (waits,))
 
 
@@ -81,10 +83,11 @@ class _RefresherThread(Refresher):
         finally:
             cluster.refreshers.pop(self._pid, None)
             self.close()
-        cluster.start_refresher()  # for a connection that was made meanwhile
+        cluster.start_refresher()  # in case a connection was created meanwhile
 
     def _is_needed(self) -> bool:
-        # With gevent this is a greenlet, and so runs on in a forked child.
+        # With gevent this thread is a greenlet, which survives a fork. The pid check ends it in the
+        # child.
         return bool(self._shared.connections) and self._pid == os.getpid()
 
     def _io_new_connection(self, node: KnownNode) -> Any:
@@ -112,9 +115,10 @@ _clusters: Final[dict[object, RefreshedCluster]] = {}
 def refreshed_cluster(
     cluster: KnownCluster, connection: object, options: dict[str, Any]
 ) -> RefreshedCluster:
-    """This process' ``RefreshedCluster`` for a new connection with the nodes of ``cluster``.
+    """Return the shared ``RefreshedCluster`` for a new connection, and register it there.
 
-    The list outlives its connections: after an outage, libraries make new ones from the old URL.
+    The cluster outlives its connections, because after an outage libraries create new connections
+    from the original URL, whose nodes may be gone.
     """
     _refuse_own_transport(type(connection))
     has_tls = isinstance(connection, redis.SSLConnection | redis.asyncio.SSLConnection)
@@ -149,11 +153,16 @@ def _refuse_own_transport(connection_class: type) -> None:
 
 
 def _after_fork() -> None:
-    """Give the child its own threads: it may stay idle while the machines are replaced."""
+    """Restart the refresher threads in a forked child.
+
+    The child needs them even while it is idle, because all nodes may be replaced meanwhile.
+    """
     for cluster in _clusters.values():
         cluster.idle_sessions.clear()
         cluster.refreshers.clear()
-        cluster.start_refresher(waits=True)  # a daemon is about to close all its descriptors
+        # Wait before connecting, because a process that daemonizes is about to close all its
+        # descriptors.
+        cluster.start_refresher(waits=True)
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

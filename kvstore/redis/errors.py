@@ -22,7 +22,7 @@ class ReplyLostError(exceptions.ResponseError):
 
 
 class UnknownReplyError(OutcomeUnknownError, exceptions.ResponseError):
-    """A failover has lost the reply, and with it whether the request was executed or refused."""
+    """The reply was lost in a failover, and it is unknown whether the request was executed."""
 
 
 class NoNodeError(exceptions.ConnectionError):

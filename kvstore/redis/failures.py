@@ -17,7 +17,7 @@ from kvstore.failover.errors import (
 from kvstore.redis.interruptions import raise_interruption
 
 _CONNECTION_ERRORS: Final = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
-# redis-py removes the codes that it knows from the text.
+# redis-py strips these error codes from the message, so they have to be put back.
 _CODES: Final = (
     (exceptions.BusyLoadingError, "LOADING "),
     (exceptions.ClusterDownError, "CLUSTERDOWN "),
@@ -31,7 +31,10 @@ _ERROR_REPLIES: Final = (
 
 
 def failure_of(error: BaseException) -> LinkError | None:
-    """The failure that an error stands for, with the error as its cause. Raises an interruption."""
+    """Translate an exception into a LinkError, or return None if it is no connection failure.
+
+    If the exception is the application's own, such as one from a signal handler, it is raised.
+    """
     raise_interruption(error)
     if isinstance(error, LinkError):
         return error
@@ -56,6 +59,6 @@ def is_login_error(refusal: ReplyError) -> bool:
 
 
 def may_follow_close(error: BaseException) -> bool:
-    """Whether such an error is raised when another thread closes a connection in a read."""
+    """Whether this error can result from another thread closing the connection during a read."""
     is_from_link = isinstance(error, (LinkError, *_CONNECTION_ERRORS))
     return is_from_link or type(error) in (AttributeError, ValueError)

@@ -1,8 +1,9 @@
 """Tells the application's own exceptions from the errors of a connection.
 
-A signal handler or another greenlet can raise any exception at any line. If that is a TimeoutError,
-redis-py takes it for the socket's, and raises one of its own instead. So each handler that goes on
-after an error calls ``raise_interruption`` first.
+A signal handler or another greenlet can raise any exception at any line. Such an exception is
+called an *interruption* here. If it is a TimeoutError, redis-py mistakes it for a socket timeout,
+and raises its own error instead. So every handler that continues after an error calls
+``raise_interruption`` first.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ _SOCKET_TIMEOUT: Final = re.compile(r"(.*The \w+ operation )?timed out")
 
 
 def find_interruption(error: BaseException) -> BaseException | None:
-    """The application's own exception, if ``error`` is one or was raised in the place of one."""
+    """Return the application's own exception if ``error`` is one or hides one, or else None."""
     if not isinstance(error, Exception):
         return error
     each: BaseException | None = error
     while each is not None and (traceback := each.__traceback__) is not None:
         if each is not error and not _module_of(traceback).startswith(_CLIENT_MODULES):
-            break  # the application was handling it when it made the call
+            break  # an older exception, which the application was handling during the call
         if _is_from_application(each, traceback):
             return each
         each = each.__context__
@@ -36,15 +37,15 @@ def find_interruption(error: BaseException) -> BaseException | None:
 
 
 def raise_interruption(error: BaseException) -> None:
-    """Raise what ``find_interruption`` finds."""
+    """Raise the application's own exception if ``error`` is one or hides one."""
     if (interruption := find_interruption(error)) is not None:
         raise interruption
 
 
 def raise_if_swallowed(error: BaseException | None) -> None:
-    """Raise ``error`` if it is the application's, and redis-py has caught it as a socket's.
+    """Raise the application's own exception if redis-py's pool took it for a socket error.
 
-    redis-py's pool then closes the connection, and would go on with a new one.
+    The pool would otherwise close the connection and silently go on with a new one.
     """
     if error is None or (traceback := error.__traceback__) is None:
         return
@@ -57,7 +58,9 @@ def raise_if_swallowed(error: BaseException | None) -> None:
 
 def _is_from_application(error: BaseException, traceback: TracebackType) -> bool:
     if isinstance(error, RedisError) or not isinstance(error, Exception):
-        return False  # asyncio's timeouts follow a CancelledError
+        # A CancelledError in the chain is not the application's: asyncio's timeouts are raised from
+        # one.
+        return False
     while (inner := traceback.tb_next) is not None:
         if _is_signal_handler(inner, traceback.tb_frame):
             return True
@@ -67,14 +70,16 @@ def _is_from_application(error: BaseException, traceback: TracebackType) -> bool
         return not module.startswith(_IO_MODULES)
     if error.errno or isinstance(error, ssl.SSLError):
         return False
-    if module.startswith(_GREENLET_MODULES):  # where a greenlet gets what is thrown into it
+    # an exception thrown into a greenlet surfaces in these modules
+    if module.startswith(_GREENLET_MODULES):
         return not _SOCKET_TIMEOUT.fullmatch(str(error))
-    # One that is thrown into a thread has no arguments. Nor have asyncio's timeouts.
+    # An exception that was thrown into a thread has no arguments. asyncio's timeouts have none
+    # either, so exclude those.
     return not (error.args or module.startswith(("asyncio.", "async_timeout.")))
 
 
 def _is_signal_handler(traceback: TracebackType, caller: FrameType) -> bool:
-    """Whether this function was given the frame that it has interrupted."""
+    """Whether this frame is a signal handler, which gets the interrupted frame as an argument."""
     if _module_of(traceback).startswith(_IO_MODULES):
         return False
     return any(

@@ -1,4 +1,4 @@
-"""The options of ``kvstore.redis``, and the checks that keep every constructor protected."""
+"""The options of ``kvstore.redis``, and the checks that every constructor gives failover."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ OWN_OPTIONS: Final[tuple[str, ...]] = (
     "keep_watches",
 )
 SILENCE_TIMEOUT_S: Final = 1.0
-# ``redis.Redis`` passes its defaults for these on as if the caller had chosen them.
+# ``redis.Redis`` passes its own defaults for these options to the pool. They are removed again
+# unless the caller has given them.
 _ONLY_IF_GIVEN: Final = ("socket_timeout", "socket_connect_timeout", "ssl_check_hostname")
 _BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
@@ -70,8 +71,12 @@ def with_hostname_check(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def comparable(value: object) -> object:
-    """An option as part of a key. Whoever keeps the key must keep the object too, or its id may recur."""
-    # The option has a provider if its connection was made from ``login_options``.
+    """Return a hashable form of an option's value, for use in a cache key.
+
+    Other objects than simple values are represented by their ``id``. So the cache must also keep
+    the object alive, or the id could be reused.
+    """
+    # Unwrap a ``_BlockingCredentials``, which ``login_options`` may have put around the provider.
     value = getattr(value, "provider", value)
     if isinstance(value, list | tuple):
         return tuple(value)
@@ -79,7 +84,7 @@ def comparable(value: object) -> object:
 
 
 def login_options(options: dict[str, Any]) -> dict[str, Any]:
-    """The options with which a blocking redis-py connection logs in as the given connection does.
+    """Extract the login and TLS options, for a blocking connection with the same identity.
 
     ``options`` are those of a blocking or an asyncio connection. The result is for
     ``redis.SSLConnection`` if that connection has TLS, and else for ``redis.Connection``.
@@ -96,7 +101,7 @@ def login_options(options: dict[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class _BlockingCredentials(CredentialProvider):
-    """A credential provider for a thread without an event loop, even if it has only a coroutine."""
+    """Adapts a credential provider, even an async-only one, to a thread without an event loop."""
 
     provider: Any
 
@@ -108,14 +113,14 @@ class _BlockingCredentials(CredentialProvider):
 
 
 class ConnectionClasses:
-    """Replaces redis-py's connection classes, sync or asyncio, by the protected ones."""
+    """Replaces redis-py's connection classes, sync or asyncio, by those with failover."""
 
     def __init__(self, library: Any, tcp: type, tls: type) -> None:
         self._library = library  # ``redis`` or ``redis.asyncio``
         self._tcp, self._tls = tcp, tls
 
     def pool_options(self, options: dict[str, Any]) -> dict[str, Any]:
-        """The arguments for a pool of protected connections. Raises if there can't be one."""
+        """Return the arguments for a pool with failover. Raises if the options rule that out."""
         if "path" in options:
             raise ValueError("a Unix socket reaches one node only: give the nodes' TCP addresses")
         _refuse_cache(
@@ -146,7 +151,7 @@ class ConnectionClasses:
         return {**merged, "nodes": ",".join(others)} if others else merged
 
     def client_options(self, args: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
-        """The arguments for ``redis.Redis``, with a pool of protected connections."""
+        """Return the arguments for ``redis.Redis``, with a pool whose connections fail over."""
         if args:
             signature = inspect.signature(self._library.Redis.__init__)
             known = {name: options[name] for name in options if name not in OWN_OPTIONS}

@@ -1,12 +1,14 @@
 """Returns the element of a blocking pop to the cluster if the application did not get it.
 
-The cluster requeues an element by itself until it is acknowledged. But a call can be interrupted
-after that, at any line up to its return. So each layer that the exception passes calls ``requeue``.
+Until an element is acknowledged with ONCE ACK, the cluster requeues it by itself. But an exception
+can interrupt the call after that, at any line up to its return. So each layer that the exception
+passes through calls ``requeue``.
 
-Nobody requeues it after this process has exited, as many workers do on an error. So a pop whose ONCE ACK
-no node answers within ``failover_timeout`` returns its element, although that may deliver it twice.
+Many workers exit on an error, and then nobody can requeue the element. So if no node answers the
+ONCE ACK within ``failover_timeout``, the pop returns its element instead of raising, although that
+may deliver it twice.
 
-A call that succeeds does nothing more: there is no last step that could be interrupted.
+A successful call needs no final confirmation, so there is no last step that could be interrupted.
 """
 
 from __future__ import annotations
@@ -40,14 +42,14 @@ class CallerPop(Pop):
         self, make_connection: Callable[[], Any], logins: list[bytes], nack: bytes
     ) -> None:
         super().__init__(logins, nack)
-        self.make_connection = make_connection  # a blocking one, with failover
-        self.is_settled = False  # it was requeued, or is not to be
+        self.make_connection = make_connection  # creates a blocking connection with failover
+        self.is_settled = False  # True once it was requeued, or must not be
         if (reference := _current_call.get()) and (call := reference()) is not None:
             call.append(self)
 
 
 class CallPops(list[Pop]):
-    """The pops of one call of a client or pipeline, which outlasts its use of a connection."""
+    """Collects the pops of one client call or pipeline, even after its connection is released."""
 
     def __init__(self) -> None:
         _current_call.set(weakref.ref(self))
@@ -65,10 +67,13 @@ def keep_popped(pop: Pop) -> None:
 def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
     """Requeue these elements in the background, so that the caller's exception is not delayed.
 
-    The thread is no daemon: a process that ends on the exception waits for its current attempt.
+    The thread is not a daemon, so a process that exits on the exception waits for the current
+    attempt.
     """
     if isinstance(error, ResponseError):
-        return  # as in redis-py, one command's error reply undoes no other command of a pipeline
+        # An error reply is no interruption. As in redis-py, it does not undo the other commands of
+        # a pipeline.
+        return
     if due := [pop for pop in pops if isinstance(pop, CallerPop) and not pop.is_settled]:
         with suppress(RuntimeError):  # the interpreter is shutting down
             threading.Thread(
@@ -79,9 +84,9 @@ def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
 
 
 def _send(pops: list[CallerPop]) -> None:
-    """An outage may outlast ``failover_timeout``. Go on trying, unless the process waits to exit."""
+    """Send ONCE NACK for each pop. Retry during an outage, unless the process is exiting."""
     until_s = now_s() + REQUEUE_S_MAX
-    for pop in reversed(pops):  # each goes back to the front
+    for pop in reversed(pops):  # reversed, because each goes back to the front of its list
         while (error := _try_nack(pop)) is not None:
             has_time = now_s() < until_s and threading.main_thread().is_alive()
             if not (has_time and _is_outage(error)):

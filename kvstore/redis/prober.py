@@ -1,7 +1,8 @@
 """``ThreadProber``: the failure detector's I/O in ``kvstore.redis``, for blocking and asyncio clients alike.
 
-A thread runs only while a question is open. So the verdict needs neither a caller that goes on waiting
-nor a running event loop, and an idle application has no thread and sends nothing.
+The detector gets a thread of its own, which runs only while a connection waits for its answer. So
+it finishes even if the caller gives up or the event loop stops. An idle application has no thread,
+and sends no probes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from kvstore.redis.failures import failure_of
 
 
 def address_count(node: KnownNode) -> int:
-    """How many addresses a blocking connection tries, each with the whole timeout."""
+    """Return how many IP addresses the host has. A blocking connect tries each in turn."""
     try:
         return len(socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM)) or 1
     except (socket.gaierror, UnicodeError):
@@ -38,7 +39,7 @@ def _as_link_errors() -> Iterator[None]:
 
 
 class _Probe:
-    """The standing connection: one of redis-py's, without its handshake."""
+    """The detector's connection to a node. It skips redis-py's handshake, and logs in on demand."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -50,7 +51,7 @@ class _Probe:
         self._log_in(self._connection)
 
     def write(self, data: bytes) -> None:
-        with suppress(OSError):  # the next read fails too
+        with suppress(OSError):  # the next read reports the failure
             self._connection._sock.sendall(data)
 
     async def read(self, timeout_s: float) -> Any:
@@ -63,7 +64,7 @@ class _Probe:
 
 
 class ThreadProber:
-    """Probes with the TLS options and the login of one connection."""
+    """Runs the detector in a thread, with the TLS options and the login of one connection."""
 
     def __init__(
         self, make_connection: Callable[..., Any], session: Session, options: FailoverOptions
@@ -73,7 +74,8 @@ class ThreadProber:
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
-            # ``Thread.start`` waits, which would block an event loop.
+            # Avoid ``Thread.start``, which waits for the new thread and so would block an event
+            # loop.
             _thread.start_new_thread(lambda: complete(run()), ())
         except RuntimeError:  # the interpreter is exiting, or the process may have no more threads
             complete(run())
@@ -97,4 +99,4 @@ class ThreadProber:
         threading.Event().wait(duration_s)  # a mock of ``time.sleep`` would make the detector spin
 
     def on_verdict(self, node: KnownNode, failure: LinkError) -> None:
-        """Connections that wait look for the verdict by themselves."""
+        """Do nothing, because waiting connections poll for the verdict themselves."""

@@ -10,14 +10,14 @@ from kvstore.failover.commands import Request, parse_request
 
 
 class PackedRequests(list[bytes]):
-    """The result of ``pack_commands``. It carries the names, so that nothing is parsed again."""
+    """The result of ``pack_commands``, with the command names, which saves parsing them again."""
 
     names: list[bytes]
 
 
 @lru_cache(maxsize=1024)
 def command_name(first_argument: str | bytes) -> bytes:
-    """``b"CLIENT"`` for ``"client setname"``: redis-py splits the first argument at spaces."""
+    """Return the command's name in upper case, such as ``b"CLIENT"`` for ``"client setname"``."""
     text = first_argument.encode() if isinstance(first_argument, str) else first_argument
     return b"".join(text.split()[:1]).upper()
 

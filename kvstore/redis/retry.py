@@ -1,4 +1,4 @@
-"""The scope of one call: ends it in a clean state, and keeps redis-py from repeating a write.
+"""Wraps redis-py's retry policy, to clean up after a failed call and never repeat a write.
 
 redis-py runs each command, or whole pipeline, inside ``connection.retry.call_with_retry``, and
 calls ``fail`` before each retry. An error from ``fail`` ends the retries.
@@ -24,14 +24,15 @@ class GuardedRetry:
 
     def __init__(self, policy: Any, connection: Any, session: Session) -> None:
         self.policy: Any = policy.policy if isinstance(policy, GuardedRetry) else policy
-        self._connection = weakref.ref(connection)  # which closes when it is dropped
+        # weak, so that a dropped connection still closes
+        self._connection = weakref.ref(connection)
         self._session = session
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "policy"), name)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        """redis-py copies the policy that a new connection is given."""
+        """Copy only the wrapped policy. redis-py deep-copies the policy for each new connection."""
         return deepcopy(self.policy, memo)
 
     def call_with_retry(self, do: Any, fail: Any, *args: Any, **options: Any) -> Any:
@@ -40,7 +41,8 @@ class GuardedRetry:
         def on_failure(error: Exception, *details: Any) -> Any:
             if self._may_retry(error, batch_count):
                 return fail(error, *details)
-            # ``fail`` cleans up, but its WatchError would claim that nothing was written.
+            # Call ``fail`` for its cleanup, but ignore its error: a WatchError would wrongly claim
+            # that nothing was written.
             with suppress(RedisError):
                 fail(error, *details)
             raise error
@@ -61,11 +63,12 @@ class GuardedRetry:
         )
 
     def _abandon(self, error: BaseException, batch_count: int) -> Any:
-        """End a call that has raised. Returns the connection if it must be closed."""
+        """Clean up after a call that has raised. Return the connection if it must be closed."""
         session, connection = self._session, self._connection()
         if session.batch_count != batch_count:
             requeue(session.pops, error)
-        # A subscriber counts no replies, and reads on after an interruption, as in redis-py.
+        # As in redis-py, a subscriber stays connected after an interruption. It has no replies to
+        # match.
         if connection is None or connection._is_subscriber():
             return None
         return connection if connection.awaits_reply or find_interruption(error) else None

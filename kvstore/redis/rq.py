@@ -1,7 +1,7 @@
 """RQ's ``SpawnWorker`` on ``kvstore.redis``. RQ's other workers need no adapter.
 
 RQ starts each job's process with a plain ``redis.Redis``, made from the worker's connection
-arguments. That class refuses options such as ``nodes``, so they travel in the environment.
+arguments. That class refuses options such as ``nodes``, so they are passed in the environment.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ __all__ = ["SpawnWorker"]
 
 _VARIABLE: Final = "RQ_KVSTORE_OPTIONS"
 
-if not hasattr(rq.SpawnWorker, "_dump_worker_config"):  # the job's process would ignore this class
+# With an older RQ, the job's process would ignore this class.
+if not hasattr(rq.SpawnWorker, "_dump_worker_config"):
     raise ImportError("kvstore.redis.rq needs RQ 3.1 or later: pip install --upgrade rq")
 
 
@@ -34,7 +35,7 @@ class SpawnWorker(rq.SpawnWorker):
         own = {name: options.pop(name) for name in OWN_OPTIONS if name in options}
         os.environ[_VARIABLE] = urlencode(own, doseq=True)
         connection_class = self.connection.connection_pool.connection_class
-        starter = copy.copy(self)  # other threads use this worker's connection
+        starter = copy.copy(self)  # a copy, as other threads use this worker's connection
         starter.connection = redis.Redis.from_pool(
             redis.ConnectionPool(connection_class=connection_class, **options)
         )
@@ -43,7 +44,7 @@ class SpawnWorker(rq.SpawnWorker):
 
     @classmethod
     def find_by_key(cls, worker_key: str, connection: Any, *args: Any, **options: Any) -> Any:
-        """In the job's process, the worker with a protected client in place of the plain one."""
+        """Find the worker. In a job's process, give it a client with failover first."""
         if _VARIABLE in os.environ and not isinstance(connection, Redis):
             arguments = get_connection_kwargs(connection)
             for name, texts in parse_qs(os.environ[_VARIABLE]).items():

@@ -1,7 +1,8 @@
 """Connections of redis-py that share their ``SSLContext``, and resume TLS sessions.
 
-A context takes as long to build as dozens of handshakes. redis-py still builds it, so that each of its
-versions applies its own options: but once for all connections with equal options and unchanged files.
+Building a context takes as long as dozens of handshakes. redis-py still builds it, so that each of
+its versions can apply its own options. But it does so only once for all connections with equal
+options and unchanged files.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from kvstore.failover.tls_sessions import NodeContext, SharedContext
 from kvstore.redis.options import comparable
 
 CONTEXTS_MAX: Final = 100
-_BUILD_S_MAX: Final = 1.0  # to wait for another thread's; a fork may have left its lock held
+# How long to wait for another thread that is building the context. The wait is limited because a
+# fork may have left the lock held.
+_BUILD_S_MAX: Final = 1.0
 _FILES: Final = ("keyfile", "certfile", "ca_certs", "ca_path")
 _SETTINGS: Final = (*_FILES, "cert_reqs", "ca_data", "check_hostname", "certificate_password")
 
@@ -31,7 +34,7 @@ class _Entry:
     """The context for one set of options, once it is built."""
 
     def __init__(self, settings: Mapping[str, object]) -> None:
-        self.settings = settings  # keeps the ids in its key unique
+        self.settings = settings  # kept alive, because the cache key contains their ids
         self.lock = threading.Lock()
         self.shared: SharedContext | None = None
 
@@ -60,9 +63,9 @@ def _shared_context(
 
 
 def _lenient(context: ssl.SSLContext, settings: Mapping[str, Any]) -> ssl.SSLContext:
-    """The context without Python 3.13's strict checks, unless the application has asked for them.
+    """Turn off Python 3.13's strict X.509 checks, unless the application has asked for them.
 
-    They refuse a CA of plain ``openssl req``, which nodes accept.
+    They reject a CA made with a plain ``openssl req``, which the nodes accept.
     """
     asked = settings.get("ssl_include_verify_flags") or settings.get("include_verify_flags") or ()
     if not any(flag & ssl.VERIFY_X509_STRICT for flag in asked):
@@ -72,20 +75,20 @@ def _lenient(context: ssl.SSLContext, settings: Mapping[str, Any]) -> ssl.SSLCon
 
 def _version(path: Any) -> tuple[int, int, int] | None:
     """A value that changes when the file does."""
-    with suppress(OSError, TypeError):  # redis-py says what is wrong with it
+    with suppress(OSError, TypeError):  # redis-py will report a bad path
         status = os.stat(path)
         return status.st_ino, status.st_mtime_ns, status.st_size
     return None
 
 
 class SharingConnection(redis.SSLConnection):
-    """The blocking connection."""
+    """A blocking TLS connection that shares its context and resumes TLS sessions."""
 
     _sock: Any
     _node_context: NodeContext | None = None
 
     def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
-        # With OCSP, redis-py checks each handshake.
+        # With OCSP, redis-py has to check each handshake itself, so nothing is shared.
         if self.ssl_validate_ocsp or self.ssl_validate_ocsp_stapled:
             return self._wrap_as_redis_py(sock)
         settings = {n: v for n, v in vars(self).items() if n in _SETTINGS or n.startswith("ssl_")}
@@ -101,7 +104,7 @@ class SharingConnection(redis.SSLConnection):
         return super()._wrap_socket_with_ssl(sock)  # type: ignore[no-untyped-call]
 
     def _build_context(self) -> ssl.SSLContext:
-        """redis-py's context. A socket that is not connected is wrapped without a handshake."""
+        """Have redis-py build a context, by wrapping an unconnected socket, and return it."""
         with socket.socket() as sock, self._wrap_as_redis_py(sock) as wrapped:
             return wrapped.context  # type: ignore[no-any-return]
 
@@ -111,14 +114,14 @@ class SharingConnection(redis.SSLConnection):
 
 
 class AsyncSharingConnection(redis.asyncio.SSLConnection):
-    """The connection for asyncio."""
+    """An asyncio TLS connection that shares its context and resumes TLS sessions."""
 
     _node_context: NodeContext | None = None
 
     def _connection_arguments(self) -> Mapping[str, Any]:
         options = self.ssl_context
         if type(options) is not redis.asyncio.connection.RedisSSLContext or options.context:
-            return super()._connection_arguments()  # the application has brought its own
+            return super()._connection_arguments()  # the application has its own context
         settings = {name: getattr(options, name, None) for name in options.__slots__}
         shared = _shared_context(settings, copy.copy(options).get)
         context = self._node_context = shared.towards(self.host, self.port)

@@ -11,7 +11,8 @@ from urllib.parse import parse_qsl, quote, urlencode
 # The scheme, login, nodes, database and query. The login ends at the last "@".
 _PARTS: Final = re.compile(r"(?:([^/]*)://)?(?:([^/?#]*)@)?([^/?#]*)/?([^?#]*)\??([^#]*)")
 _REDIS_URL: Final = re.compile(r"([\w.:]+\+)?rediss?://", re.IGNORECASE)
-# The methods that make a pool for one URL of a cache's LOCATION, and the attribute with all URLs.
+# The methods of Django's caches that create a pool for one URL of LOCATION. The value is the
+# attribute that holds all the URLs.
 _DJANGO_CALLERS: Final = {
     ("django.core.cache.backends.redis", "_get_connection_pool"): "_servers",
     ("django_redis.client.default", "connect"): "_server",
@@ -65,7 +66,8 @@ def _common(part: str, values: Iterable[str]) -> str:
 def mask_passwords(urls: str | Iterable[str], mask: str) -> str:
     """A URL or a list of URLs, with ``mask`` in place of each password."""
     text = urls if isinstance(urls, str) else ";".join(urls)
-    # The query first: an "@" in its password would pass for the end of a login.
+    # Mask the query first, because an "@" in a password there would be mistaken for the end of a
+    # login.
     text = re.sub(r"([?&]\w*password=)[^&]*", lambda found: found[1] + mask, text)
     return re.sub(r"(://[^:/]*:)(?:(?!://).)*@", lambda found: f"{found[1]}{mask}@", text)
 
@@ -73,8 +75,8 @@ def mask_passwords(urls: str | Iterable[str], mask: str) -> str:
 def django_cache_nodes() -> list[str]:
     """The nodes of all URLs in ``LOCATION``, if a Django cache is making a pool for one of them.
 
-    Django and django-redis write only to the first URL, and tell a pool nothing of the others. They
-    have no hook for it, so this finds the cache's client among the callers.
+    Django and django-redis write only to the first URL, and do not tell its pool about the others.
+    They offer no hook for that, so this searches the call stack for the cache's client.
     """
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
