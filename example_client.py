@@ -58,7 +58,8 @@ EXIT_INTERRUPTED: Final = 130  # by shell convention
 START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --endpoints HOST:PORT,..."
-LOCAL_RECORD: Final = Path("data", "cluster.json")  # of kv-cluster without --data-dir
+# written by kv-cluster when it has no --data-dir
+LOCAL_RECORD: Final = Path("data", "cluster.json")
 
 
 class ClaimError(Exception):
@@ -382,7 +383,11 @@ def _require_reachable_node(client: KVStoreClient) -> None:
 
 
 def _find_nodes(options: argparse.Namespace) -> Sequence[str]:
-    """The nodes of the options, or those of ``kv-cluster`` if only that cluster runs."""
+    """Return the nodes to connect to.
+
+    If the user has named none and no node is at the default addresses, try those of a cluster that
+    ``kv-cluster`` has started in this directory.
+    """
     nodes: Sequence[str] = options.nodes
     if not (options.has_default_nodes and os.path.exists(LOCAL_RECORD)):
         return nodes
@@ -394,7 +399,10 @@ def _find_nodes(options: argparse.Namespace) -> Sequence[str]:
 
 
 def _may_be_node(client: KVStoreClient, address: str) -> bool:
-    """False only if the port is closed or a Redis has it: a node may hang, or refuse the login."""
+    """Whether a node may be at this address, even one that hangs or refuses the login.
+
+    Returns False only if the port is closed, or a Redis answers there.
+    """
     try:
         reply = client.ask(address, "CLUSTER")
     except (KVError, OSError) as error:
@@ -438,7 +446,7 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
         else:
             lines = None if sys.stdin.isatty() else sys.stdin
             is_legacy_script = lines is not None and options.demo == "interactive"
-            # The prompt escapes what it shows, and then adds colors of its own.
+            # Use a plain print, because the prompt escapes its output itself and then adds colors.
             output = partial(print, flush=True)
             interact(client, lines, output, node=options.node, is_legacy_script=is_legacy_script)
     return 0

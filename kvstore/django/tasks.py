@@ -11,8 +11,8 @@ A task runs at least once. It runs again if its worker dies, or can't renew the 
 before the outcome is stored. If both workers finish, the first outcome counts.
 
 Rule: every request must be safe to repeat, because a client that got no reply can't know whether
-the first attempt was executed, or still will be. So each can be retried at another node. If the
-reply to ``_CLAIM`` is lost, the task starts when the lease has expired.
+the first attempt was executed, or still will be. So any request can be retried at another node. If
+the reply to ``_CLAIM`` is lost, the claimed task starts when its lease has expired.
 """
 
 from __future__ import annotations
@@ -89,11 +89,11 @@ T = TypeVar("T")
 # A node that hangs is abandoned after this time.
 _SOCKET_TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 0.1
-# New tasks wake an idle worker through a list of one element. It polls this often for delayed
-# tasks.
+# How long an idle worker blocks on its queues' wake lists, to which new tasks push an element. So
+# this is also how often it polls for delayed tasks.
 _IDLE_S: Final = 1
 
-# The task may be there already, if this is a repetition. By now it may even be done.
+# If this request is a retry, the task may exist already, and may even be done. Then do nothing.
 _ENQUEUE: Final = """
 local task, queue, wake = KEYS[1], KEYS[2], KEYS[3]
 if redis.call('EXISTS', task) == 1 then return end
@@ -102,12 +102,13 @@ redis.call('ZADD', queue, ARGV[2], ARGV[3])
 redis.call('RPUSH', wake, '')
 redis.call('LTRIM', wake, 0, 0)
 """
-# Leases follow the clock of the store, because those of the workers may differ.
+# Leases use the store's clock, because the workers' clocks may differ.
 _NOW: Final = """
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 """
-# KEYS has the two sets of each queue. What was due moves a hundred at a time, so that no call is long.
+# Leases the first ready task. KEYS has the sets ``ready`` and ``later`` of each queue. Due tasks
+# move to ``ready`` at most a hundred at a time, so that no call takes long.
 _CLAIM: Final = f"""{_NOW}
 local tasks, lease, worker, moment = unpack(ARGV)
 local first, place
@@ -148,8 +149,9 @@ def _nodes(*urls: str) -> deque[redis.Redis]:
     )
 
 
-# Replies by which a node says that it can't serve the request now. redis-py has classes for some of them,
-# in some versions, and then removes the code from the text. In a transaction it puts a prefix before it.
+# The errors by which a node says that it can't serve the request now. Some versions of redis-py
+# have a class for such an error, and then strip its code from the text. In a transaction, redis-py
+# adds a prefix to the text.
 _RETRYABLE_CLASSES: Final = AskError, ClusterDownError, ReadOnlyError, TryAgainError
 _RETRYABLE_PATTERN: Final = re.compile(
     r"(^|of pipeline caused error: \W*)"
@@ -158,7 +160,7 @@ _RETRYABLE_PATTERN: Final = re.compile(
 
 
 def _is_retryable(error: redis.RedisError) -> bool:
-    """Whether another node may answer, or the same one later."""
+    """Whether a retry may succeed, on another node or later on the same one."""
     if isinstance(error, redis.ResponseError):
         return isinstance(error, _RETRYABLE_CLASSES) or bool(_RETRYABLE_PATTERN.search(str(error)))
     if isinstance(error, redis.AuthenticationError):
@@ -170,7 +172,7 @@ class ClaimedTask(NamedTuple):
     """A task that a worker has leased."""
 
     task_id: str
-    ready: str  # the sets of its queue
+    ready: str  # the keys of its queue's two sorted sets
     later: str
     fields: Mapping[str, str]
 
@@ -188,13 +190,13 @@ class TaskBackend(BaseTaskBackend):
 
     # A task runs again this long after its worker has died.
     lease_s = 30.0
-    # A day, for the outcome of a task.
+    # How long the outcome of a task is kept: one day.
     outcome_s = 86400
     # How long a request may take while no node answers. A primary that hangs is replaced in 8 s.
     patience_s = 15.0
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Validate OPTIONS. Contacts no node, because Django checks before each command."""
+        """Validate OPTIONS without contacting a node, as Django runs this before each command."""
         with suppress(KeyError, TypeError, ValueError, AttributeError):
             if _nodes(*self.options["nodes"]):
                 return []
@@ -255,7 +257,7 @@ class TaskBackend(BaseTaskBackend):
         with self._hold_lease(claimed):
             try:
                 result = self._load_result(claimed.task_id, claimed.fields)
-            except Exception as error:  # whatever a module does when it is imported
+            except Exception as error:  # importing the task's module can raise anything
                 log.exception("task %s can't begin", claimed.task_id)
                 self._store_outcome(claimed, _encode_failure_outcome(error))
                 return True
@@ -265,7 +267,7 @@ class TaskBackend(BaseTaskBackend):
             except KeyboardInterrupt:
                 raise  # the worker is being stopped: the task has not failed
             except BaseException as error:  # noqa: BLE001  # SystemExit too, as in Django's backends
-                # Inside the handler, so that the traceback is logged.
+                # Finish inside the except block, so that Django logs the traceback.
                 self._finish(claimed, _encode_failure_outcome(error))
             else:
                 self._finish(claimed, outcome)
@@ -305,14 +307,14 @@ class TaskBackend(BaseTaskBackend):
         task_finished.send_robust(type(self), task_result=result)
 
     def _store_outcome(self, claimed: ClaimedTask, outcome: str) -> None:
-        """Store the outcome, unless another worker was faster, and forget the task."""
+        """Store the outcome unless another worker already has, and remove the task from its queue."""
         task = self._key("task", claimed.task_id)
 
         def store(node: redis.Redis) -> None:
             with node.pipeline() as transaction:
                 transaction.hsetnx(task, "outcome", outcome)
                 transaction.expire(task, self.outcome_s)
-                transaction.zrem(claimed.ready, claimed.task_id)  # the lease may have ended
+                transaction.zrem(claimed.ready, claimed.task_id)  # it is there if the lease expired
                 transaction.zrem(claimed.later, claimed.task_id)
                 transaction.execute()
 
@@ -343,12 +345,15 @@ class TaskBackend(BaseTaskBackend):
                 failures += 1
                 if failures == 1:
                     log.warning("a node gave no answer, the others are asked: %s", error)
-            if nodes[0] is node:  # else another thread was here
+            if nodes[0] is node:  # otherwise another thread has already rotated
                 nodes.rotate(-1)
             time.sleep(_PAUSE_S)
 
     def _load_result(self, task_id: str, fields: Mapping[str, str]) -> TaskResult:
-        """A stored task. Raises ImportError or ValueError if this process does not know it."""
+        """Build the result from a task's stored fields.
+
+        Raises ImportError or ValueError if this process cannot import the task.
+        """
         call = parse_json(fields["call"])
         task = import_string(call["path"])
         if not isinstance(task, Task):

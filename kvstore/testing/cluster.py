@@ -34,12 +34,12 @@ __all__ = ["Cluster", "ClusterError", "Node"]
 
 T = TypeVar("T")
 
-# Below 32,768: from there on Linux gives ports to outgoing connections.
+# Stay below 32,768, because Linux assigns the higher ports to outgoing connections.
 PORTS: Final = range(10_000, 32_768)
-# A node may miss four heartbeats without an election. A killed node loses nothing without
-# fsync: only a power failure would.
+# With these timeouts, a node may miss four heartbeats without starting an election. fsync is off,
+# because only a power failure would lose data without it, and killing a node does not.
 DEFAULT_ARGS: Final = ("--heartbeat-interval=0.2", "--election-timeout=1.0-1.6", "--fsync=no")
-# The cluster chooses names, addresses and directories.
+# Flags that a test may not pass, because ``Cluster`` chooses the names, addresses and directories.
 RESERVED_FLAGS: Final = (
     *("--node-id", "--data-dir", "--join", "--primary", "--bootstrap-expect", "--host", "--port"),
     *("--peer-port", "--advertise-host", "--advertise-port", "--advertise-peer-port"),
@@ -98,7 +98,8 @@ class Node:
     def _ask(self, command: str) -> dict[str, Any]:
         """The reply to a command in the plain-text protocol; empty if none comes."""
         login = _login(self._settings)
-        # If a file is missing, the node exits, and its log says why.
+        # Ignore a missing password or TLS file here. The node exits in that case, and its log says
+        # why.
         with (
             suppress(OSError, ValueError, AccessError, PasswordFileError),
             login.connect(Address(HOST, self.port), REPLY_S) as sock,
@@ -268,14 +269,16 @@ class Cluster:
         voters = sum(not node._settings.learner for node in self.nodes)
 
         def all_vote() -> bool:
-            # Each node has to know it: any of them may have to win the next election.
+            # Every node must know that all are voters, because any of them may have to win the next
+            # election.
             views = (node._ask("CLUSTER").get("members", ()) for node in self.nodes)
             return all(sum(member["voter"] for member in view) == voters for view in views)
 
         self._await(all_vote, "all nodes vote")
 
     def _start(self, node: Node, *, bootstraps: bool = False) -> None:
-        # A node bootstraps only after all others in --join have answered.
+        # The first node joins only itself, because a node bootstraps only after all others in
+        # --join have answered.
         join = ",".join(f"{HOST}:{each.port}" for each in ([node] if bootstraps else self.nodes))
         relay_ports = ",".join(str(each._relay_port) for each in self.nodes)
         argv = [
@@ -308,7 +311,8 @@ class Cluster:
         """The STATUS of the primary among the nodes without a fault, if a majority confirms it."""
         for node in filter(self._is_up, self.nodes):
             status = node._status()
-            # A read makes it ask the others, so a deposed primary fails it.
+            # A read makes the node confirm its leadership with a majority, so a deposed primary
+            # fails it.
             if status.get("role") == "PRIMARY" and node._ask("DBSIZE").get("status") == "OK":
                 return status
         return None

@@ -27,7 +27,7 @@ def _kv_session_cluster(kv_server_args: Sequence[str]) -> Iterator[testing.Clust
 
 @pytest.fixture(scope="session")
 def kv_session_node(_kv_session_cluster: testing.Cluster) -> testing.Node:
-    """The KV Store node of ``kv_node``, for fixtures with a wider scope. This does not empty it."""
+    """The node that ``kv_node`` uses, for fixtures with a wider scope. It is not emptied."""
     return _kv_session_cluster.nodes[0]
 
 

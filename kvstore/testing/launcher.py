@@ -1,9 +1,10 @@
-"""Runs the server so that it says its name on each connection to a relay.
+"""Runs the server so that it sends its node's name first on each connection to a relay.
 
     python -P launcher.py NAME RELAY_PORT,... SERVER_SCRIPT FLAG...
 
-A partition has to stop what a node sends, too. But all nodes call from the same address, and TLS
-hides the name in their handshake. The server itself is unchanged.
+To partition a node, the relays must also block its outgoing connections, so they have to know who
+is calling. But all nodes call from the same address, and TLS hides the name in their handshake. So
+this launcher patches ``socket.connect``, and the server itself stays unchanged.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def main() -> None:
             sock.sendall(f"{name}\n".encode())
 
     socket.socket.connect = connect_and_say_name  # type: ignore[assignment, method-assign]
-    sys.path.insert(0, os.path.dirname(sys.argv[0]))  # as for any script
+    sys.path.insert(0, os.path.dirname(sys.argv[0]))  # as Python does when it runs a script
     runpy.run_path(sys.argv[0], run_name="__main__")
 
 

@@ -1,7 +1,7 @@
 """TCP relays between the nodes, which partition a cluster without root.
 
 Rule 1: a partition behaves like a cut cable. Bytes wait, and arrive when it heals.
-Rule 2: a relay listens only while its node runs: the others learn of a death by being refused.
+Rule 2: a relay listens only while its node runs, so connections to a dead node are refused.
 
 The supervisor's main thread calls ``Relays``. Each connection has a thread for each direction.
 """
@@ -59,7 +59,8 @@ class Relays:
     def _relay(self, caller: socket.socket, name: str, peer_port: int) -> None:
         with suppress(OSError), caller:
             caller.setblocking(True)
-            with caller.makefile("rb", buffering=0) as stream:  # see launcher.py
+            # launcher.py sends the caller's name
+            with caller.makefile("rb", buffering=0) as stream:
                 ends = {name, stream.readline().decode(errors="replace").strip()}
             with socket.create_connection((HOST, peer_port)) as callee:
                 back = threading.Thread(

@@ -32,7 +32,7 @@ from kvstore.testing.relay import Relays
 from raft.util.json_input import parse_json
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-POLL_S: Final = 0.05  # how soon it notices that a node or the test process has died
+POLL_S: Final = 0.05  # how soon the death of a node or of the test process is noticed
 WORKER_EXIT_S: Final = 10.0
 
 
@@ -45,14 +45,15 @@ class SupervisorProcess:
 
     def __init__(self) -> None:
         self._owner_pid = os.getpid()
-        # KV_ variables are meant for the application's real cluster, and would be settings here.
+        # Remove the KV_ variables. They are meant for the application's real cluster, and would
+        # configure the test nodes.
         env = {name: text for name, text in os.environ.items() if not name.startswith("KV_")}
         self._process = subprocess.Popen(
             [sys.executable, "-m", "kvstore.testing.supervisor", str(self._owner_pid)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=ROOT,
-            env=env | {"PYTHONSAFEPATH": ""},  # or Python would not search the working directory
+            env=env | {"PYTHONSAFEPATH": ""},  # so that -m finds the package in ``cwd``
             start_new_session=True,
         )
         self._lock = threading.Lock()  # guards the pipes and _calls
@@ -60,24 +61,25 @@ class SupervisorProcess:
         self.directory = Path(self.call("directory"))
 
     def call(self, method: str, *args: object) -> Any:
-        """The result of a method of ``Supervisor``."""
+        """Call a method of ``Supervisor`` in the supervisor process, and return its result."""
         assert self._process.stdin and self._process.stdout
         with self._lock, suppress(BrokenPipeError):
             self._calls += 1
             self._process.stdin.write(_encode(self._calls, method, *args))
             self._process.stdin.flush()
-            # A call that a test's timeout has interrupted leaves its reply in the pipe.
+            # Skip stale replies, which are left in the pipe when a test's timeout interrupts a
+            # call.
             for number, result in map(_decode, self._process.stdout):
                 if number == self._calls:
                     return result
         raise ClusterError("the cluster's supervisor process has died: see stderr for the reason")
 
     def close(self) -> None:
-        """Return when all processes and files are gone."""
+        """Stop the supervisor, and wait until all its processes and files are gone."""
         if os.getpid() != self._owner_pid:
-            return  # a fork of the test process leaves the ``with`` block
+            return  # a forked child must not stop its parent's cluster
         self._process.communicate(b"\n")
-        if self._process.returncode < 0:  # it was killed, and has left its nodes behind
+        if self._process.returncode < 0:  # the supervisor was killed, and left its nodes running
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             _await_nodes_and_workers(self.directory)
@@ -89,7 +91,7 @@ class Supervisor:
 
     def __init__(self) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="kv-testing-"))
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # by name: the latest one
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest process of each node
         self._relays = Relays()
 
     # ---- Calls from the test process ----
@@ -104,7 +106,8 @@ class Supervisor:
         except OSError:
             return None
         with (self._directory / f"{name}.log").open("ab") as log:
-            # The node's children inherit stderr, and with it this lock.
+            # The node's children inherit stderr, and with it this lock. So the lock shows whether
+            # any of them is still alive.
             fcntl.flock(log, fcntl.LOCK_SH)
             self._processes[name] = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self._directory
@@ -112,7 +115,7 @@ class Supervisor:
         return self._processes[name].pid
 
     def kill(self, name: str) -> None:
-        self._relays.close(name)  # first: a peer dials again as soon as its connection breaks
+        self._relays.close(name)  # before the kill, since peers redial as soon as it happens
         self._processes[name].kill()
         self._processes[name].wait()
 
@@ -144,9 +147,10 @@ class Supervisor:
 
     def serve(self, parent_pid: int) -> None:
         """Answer calls and accept connections until the test process is done or dead."""
-        # Without a buffer, which would hide a call from the selector.
+        # Read unbuffered, because the selector cannot see a call that waits in a buffer.
         stdin = io.FileIO(0, closefd=False)
-        # The end of stdin is not enough: a fork of the test process may keep the pipe open.
+        # Watch the parent's pid. EOF on stdin is not enough, because a fork of the test process may
+        # keep the pipe open.
         while os.getppid() == parent_pid:
             self.exit_statuses()
             with selectors.PollSelector() as selector:
@@ -171,7 +175,10 @@ class Supervisor:
 
 
 def _await_nodes_and_workers(directory: Path) -> None:
-    """Wait until no process has a log open. A worker has its own session, and exits with its node."""
+    """Wait until all nodes and their Lua workers have exited, and so unlocked their log files.
+
+    A worker is not in the node's process group, so it is not killed, but exits after its node.
+    """
     until_s = time.monotonic() + WORKER_EXIT_S
     for path in directory.glob("*.log"):
         with path.open("rb") as log:

@@ -22,7 +22,7 @@ else:
 
 
 class Command(BaseCommand):
-    """The task worker. Exits after the current task on SIGTERM or SIGINT; at once on a second."""
+    """The task worker. A first SIGTERM or SIGINT lets it finish its task; a second ends it."""
 
     help = "Run tasks, one at a time. Start more workers to run several at once."
 
@@ -41,12 +41,12 @@ class Command(BaseCommand):
         if not queues or (tasks.queues and not tasks.queues.issuperset(queues)):
             known = ", ".join(sorted(tasks.queues))
             raise CommandError(f"name queues that TASKS has in QUEUES: {known}")
-        tasks.patience_s = math.inf  # it has nothing else to do
+        tasks.patience_s = math.inf  # wait out any outage, as a worker has nothing else to do
         stopping = threading.Event()
 
         def stop(number: int, frame: FrameType | None) -> None:
             stopping.set()
-            tasks.patience_s = TaskBackend.patience_s  # maybe no node will ever answer
+            tasks.patience_s = TaskBackend.patience_s  # so that an outage cannot block the exit
             signal.signal(number, signal.SIG_DFL)
 
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -55,6 +55,6 @@ class Command(BaseCommand):
         self.stdout.write(f"{worker_id} runs tasks of {', '.join(queues)}")
         self.stdout.flush()
         while not stopping.is_set():
-            close_old_connections()  # of the database, as after each request
+            close_old_connections()  # Django's database connections, as after each request
             if not tasks.run_next(queues, worker_id):
                 tasks.wait(queues)
