@@ -58,7 +58,7 @@ EXIT_INTERRUPTED: Final = 130  # by shell convention
 START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --endpoints HOST:PORT,..."
-# written by kv-cluster when it has no --data-dir
+# The list of local nodes, which kv-cluster writes here unless it is given --data-dir.
 LOCAL_RECORD: Final = Path("data", "cluster.json")
 
 

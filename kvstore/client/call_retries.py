@@ -86,7 +86,7 @@ class Call:
         self, argv: list[bytes], before: list[bytes] | None = None, after: list[bytes] | None = None
     ) -> None:
         self._writes = [each for each in (before, argv, after) if each]
-        # the index of the reply to ``argv`` in the reply to EXEC
+        # The index of the reply to ``argv`` within the reply to EXEC.
         self._answer_at = 1 if before else 0
         # For a transaction, the number of QUEUED replies that precede the reply to EXEC. If it is
         # not 0, MULTI has to be sent before ``data``.
@@ -243,8 +243,8 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     # A second CLIENT KILL would hit the clients that have just reconnected.
     kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
     reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
-    # A blocking pop is safe to retry, because the server requeues an element whose reply the client
-    # has not read.
+    # A blocking command is retried like a read. The server requeues a popped element if its reply
+    # certainly did not reach the client.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     reads |= wait_s > 0
     in_session = "write" in spec.flags and spec.name != "SESSION" and not reads

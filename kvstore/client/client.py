@@ -445,12 +445,12 @@ class KVStoreClient:
         if not patterns:
             raise BadRequestError('watch needs a key or a pattern: watch("*") has all changes')
         for pattern in patterns:
-            # for example a revision, or a list of patterns
+            # The caller may have passed a revision or a list of patterns by mistake.
             if not isinstance(pattern, str | bytes):
                 raise TypeError(
                     f"a pattern is text, not {pattern!r:.80}: watch(*patterns, since=revision)"
                 )
-        # for example a revision that was read from a file as text
+        # A revision that was read from a file may still be text.
         if not isinstance(since, int | None):
             raise TypeError(f"since is a number, such as changes.revision, not {since!r}")
         self.ping()  # finds out which node is the primary

@@ -7,8 +7,7 @@ users of the machine can read a command line.
 | variable | holds |
 |---|---|
 | ``KV_USER`` | the user's name; without it, ``default`` |
-|| | ``KV_PASSWORD``, ``KV_PASSWORD_FILE`` | the password, or a file with the password in its first
-line |
+| ``KV_PASSWORD``, ``KV_PASSWORD_FILE`` | the password, or a file whose first line holds it |
 | ``KV_TLS_CA`` | the CA certificate; setting it turns TLS on |
 | ``KV_TLS_CERT``, ``KV_TLS_KEY`` | the client's own certificate, if the cluster asks for one |
 """

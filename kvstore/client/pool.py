@@ -184,7 +184,7 @@ class ClusterView(NamedTuple):
 
     @classmethod
     def parse(cls, reply: Reply) -> ClusterView:
-        """Parse the reply to CLUSTER. Raises ConnectionError, or AccessError for a refused login."""
+        """Parse the reply to CLUSTER. Raises ConnectionError, or AccessError if access is denied."""
         if type(reply) is AccessError:
             needed = "KV_PASSWORD_FILE to the name of a file that has the password"
             if error_kind(reply) is ErrorKind.TLS_REQUIRED:

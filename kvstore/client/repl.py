@@ -133,7 +133,7 @@ class _PromptState:
         self._clients_to_close = clients_to_close
 
     def prompt(self) -> str:
-        """Return the prompt as redis-cli shows it, such as ``kv[3](TX)>`` in MULTI on database 3."""
+        """Return the prompt in redis-cli's style, such as ``kv[3](TX)>`` in MULTI on database 3."""
         database = f"[{self.client.database}]" if self.client.database else ""
         return f"kv{database}{'' if self.transaction.queued is None else '(TX)'}> "
 
@@ -330,7 +330,7 @@ _SET_OPTIONS: Final = {
 }
 _SET_OPTION: Final = re.compile(rf"({'|'.join(_SET_OPTIONS)})(?:\s+|\Z)", re.IGNORECASE)
 _REST_OF_TOKEN: Final = re.compile(r"\S*\s*")
-# its groups match only a quoted token
+# Matches one token. Its groups match only if the token is quoted.
 _TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)
 _JSON: Final = json.JSONDecoder()
 

@@ -307,7 +307,7 @@ class TaskBackend(BaseTaskBackend):
         task_finished.send_robust(type(self), task_result=result)
 
     def _store_outcome(self, claimed: ClaimedTask, outcome: str) -> None:
-        """Store the outcome unless another worker already has, and remove the task from its queue."""
+        """Store the outcome unless another worker already has, and dequeue the task."""
         task = self._key("task", claimed.task_id)
 
         def store(node: redis.Redis) -> None:

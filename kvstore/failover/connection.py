@@ -76,7 +76,7 @@ class FailoverConnection(Link):
             self._own_address.detector.on_refusal()
         if isinstance(failure, SilenceError):
             detector.on_timeout(self._io_prober(), self._heard_s)
-        # a ReplyError concerns only this connection
+        # An error reply concerns only this connection, so it does not count against the node.
         elif is_refusal and not isinstance(failure, ReplyError):
             self._on_refusal(failure)
         elif isinstance(failure, NotServingError):  # ask first, as it may only have a new primary

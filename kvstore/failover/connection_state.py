@@ -27,7 +27,7 @@ class ConnectionState:
         self.initial_database = database  # the database that the driver's handshake selects
         self.database = database
         self.logins: list[bytes] = []  # the last AUTH, if there was one
-        # other settings, as requests in replay order
+        # The requests that made all other settings, in the order in which to replay them.
         self._others: dict[tuple[bytes, ...], bytes] = {}
         self._was_reset = False
         # The first reply to each WATCH, keyed by database and request. The reply is "OK <token>",

@@ -50,9 +50,7 @@ class Delays:
 
     @property
     def probe_after_s(self) -> float:
-        """How long the node may be silent before it is probed. Infinite until a round trip is
-        known.
-        """
+        """How long the node may be silent before a probe. Infinite until a round trip is known."""
         return max(SILENCE_S_MIN, _ROUND_TRIPS * self._round_trip_s)
 
     @property
@@ -62,5 +60,5 @@ class Delays:
 
     @property
     def suspect_after_s(self) -> float:
-        """How long the node may be silent before it is suspected, including the wait for a probe."""
+        """How long the node may be silent before it is suspected, including the probe's time."""
         return max(2 * self.probe_after_s, min(2 * self.timeout_s, PATIENCE_S_MAX))

@@ -195,7 +195,7 @@ class Detector:
 
     def _start(self, prober: Prober) -> None:
         if os.getpid() not in self._runs and now_s() >= self._start_after_s:
-            # keeps others from starting a second run
+            # Keep other connections from starting a second thread or task while this one starts.
             self._start_after_s = now_s() + prober.silence_s
             prober.start(self._run)
 
@@ -218,7 +218,7 @@ class Detector:
                 self._close()
             self._start_after_s = -math.inf
             self._runs.pop(pid, None)
-        # a question came in as the loop ended
+        # Start again if a question came in just as the loop ended.
         for prober in [*self._questions.copy().values()][:1]:
             self._start(prober)
 

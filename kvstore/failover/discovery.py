@@ -128,7 +128,7 @@ class Refresher:
 
     def __init__(self, cluster: DiscoveringCluster) -> None:
         self._cluster = cluster
-        # the last node to answer, and its connection
+        # The node that answered last, and the open connection to it.
         self._source: tuple[KnownNode, Any] | None = None
         self._rounds = 0
         self.last_error = ""  # the error of the last node that failed

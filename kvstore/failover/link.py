@@ -102,7 +102,7 @@ class Link:
         return self._session.is_safe_to_move and not (state.is_tracking or loses_watches)
 
     def _has_partial_frame(self) -> bool:
-        """Whether part of a message has arrived. The rest is then expected as promptly as a reply."""
+        """Whether part of a message has arrived. The rest is then due as promptly as a reply."""
         return False
 
     # ---- Requests and replies ----
@@ -189,7 +189,7 @@ class Link:
 
     @property
     def _may_fail_over_early(self) -> bool:
-        """Whether early failover applies: it is on, a prompt reply is due, and other nodes exist."""
+        """Whether timeouts are adaptive, a prompt reply is due, and there is another node to use."""
         is_prompt = not (self._is_ready and self._session.is_blocked)
         return self._options.is_adaptive and is_prompt and len(self._cluster.nodes) > 1
 

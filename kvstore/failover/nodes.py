@@ -83,7 +83,7 @@ class KnownCluster:
         # write in flight. An entry stays until that batch is fenced.
         self.abandoned: dict[int, int] = {}
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
-        # the node in use, and its ``failed_s`` when chosen
+        # The node in use, and its ``failed_s`` at the time when it was chosen.
         self._chosen: tuple[KnownNode, float] | None = None
 
     def handshakes(self, *, is_blocking: bool) -> Handshakes:

@@ -41,7 +41,7 @@ class _Script:
         _Script.total_bytes += self.size_bytes
 
     def __del__(self) -> None:
-        # unset if __init__ was interrupted
+        # ``size_bytes`` is unset if ``__init__`` was interrupted.
         type(self).total_bytes -= getattr(self, "size_bytes", 0)
 
 

@@ -6,9 +6,9 @@ Rule 3: the caller gets the element of a blocking pop only after the cluster has
 ACK, or the driver has given up waiting for that. If the element then fails to reach the caller, the
 driver returns it to the cluster: see ``Pop``.
 Rule 4: the timeout of a blocking request does not restart when the request is sent again.
-Rule 5: a write is *abandoned* if its connection is closed before the reply. It is fenced before this
-process reads or writes another key. Otherwise a node that hung could execute it on waking, and so
-overwrite a later write or contradict a later read.
+Rule 5: a write is *abandoned* if its connection is closed before the reply. It is fenced before
+this process reads or writes another key. Otherwise a node that hung could execute it on waking, and
+so overwrite a later write or contradict a later read.
 """
 
 from __future__ import annotations
@@ -265,7 +265,7 @@ class Session:
         """Queue the caller's requests."""
         if not (self.in_flight or self.queued):
             self.may_have_written, self.pops, self._blocking = False, [], None
-            # its timeout starts now, even without a node
+            # A blocking request's timeout starts now, even if it has to wait for a node first.
             if requests and requests[0][0] in BLOCKING:
                 self._blocking = requests[0], now_s()
         self.is_fenced &= not requests

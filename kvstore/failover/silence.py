@@ -4,9 +4,9 @@ A ``Silence`` is a connection's question to the failure detector. One probe asks
 *report* on each silent connection of this process, so a thousand blocked clients need no more
 probes than one.
 
-Rule 1: a connection is dead if the client waits for a reply, and the node reports twice in a row that
-it is executing nothing for it. A subscriber's connection is dead if the node has sent a message
-that does not arrive.
+Rule 1: a connection is dead if the client waits for a reply, and the node reports twice in a row
+that it is executing nothing for it. A subscriber's connection is dead if the node has sent a
+message that does not arrive.
 Rule 2: any byte that arrives ends the silence.
 """
 

@@ -5,8 +5,8 @@ session of the ``Upstream``. ``_advance`` moves them along after each event. ``c
 has the states of a client.
 
 Rule 1: while the application does not read its replies, the proxy does not read from the node.
-Rule 2: normally the proxy reads requests only as fast as the node answers. It reads ahead, within
-a budget for all clients, in two cases. One is an application that does not read, because most
+Rule 2: normally the proxy reads requests only as fast as the node answers. It reads ahead, within a
+budget for all clients, in two cases. One is an application that does not read, because most
 libraries send a whole pipeline before they read a reply. The other is a silent node, because the
 proxy has to notice if the client disconnects.
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
@@ -15,9 +15,9 @@ not block and are not resumed on another node, because it may have timed out and
 Other clients' requests wait for its writes: see ``write_barrier.py``.
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
-Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stalls in
-the middle of a request or a reply is closed after STALL_S, as at a node. That limit does not apply
-while it is behind with pub/sub messages, or a popped element is on its way.
+Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stalls
+in the middle of a request or a reply is closed after STALL_S, as at a node. That limit does not
+apply while it is behind with pub/sub messages, or a popped element is on its way.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class ProxyClient(asyncio.Protocol):
         # Set after the upstream has given up: the error for each remaining request of the pipeline,
         # and until when to keep answering with it.
         self._refusal: tuple[bytes, float] | None = None
-        # bytes transferred, and when that last changed
+        # The number of bytes transferred so far, and when that number last changed.
         self._progress: tuple[int, float] | None = None
         self._received_bytes = 0
         transport.set_protocol(self)
@@ -354,7 +354,7 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether the client is only owed pushed messages, and no write's reply or popped element."""
+        """Whether the client awaits only pushed messages, and no write's reply or popped element."""
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
@@ -403,7 +403,7 @@ class ProxyClient(asyncio.Protocol):
         return bool(self._input) or any(map(is_lasting_write, requests))
 
     def _is_only_waiting(self) -> bool:
-        """Whether the client only waits for a blocking pop, which another client can get instead."""
+        """Whether the client only waits for a blocking pop, whose element can go to another."""
         session = self.upstream.session
         return session.is_popping and (self._is_at_eof or session.is_blocked)
 
@@ -557,7 +557,7 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _may_stall(self) -> bool:
-        """Whether the stall limit is waived, for a popped element in transit or a slow subscriber."""
+        """Whether the stall limit is waived: a popped element is in transit, or messages queue up."""
         if self._deliveries.is_in_transit(self._undelivered_bytes()):
             return True
         return self._is_output_full and self._state is OPEN and self.upstream.relay.is_subscriber

@@ -75,7 +75,10 @@ class OrderedWriter:
         self._shared.barrier.remove_leaver(self)
 
     def close(self) -> None:
-        """Leave the barrier, and have a write in flight fenced. Call before closing the upstream."""
+        """Leave the barrier, and have any write in flight fenced.
+
+        Call this just before closing the upstream.
+        """
         session, barrier = self._upstream.session, self._shared.barrier
         self._end = self.held_s = None
         barrier.remove(self)

@@ -106,7 +106,7 @@ class Group:
         # connection, as when many workers begin to block.
         self.dials_max = DIALS_MIN
         self.has_got_one_back = False  # whether a connection was returned since the last dial ended
-        # the client that tests whether nodes accept the profile
+        # The client that tests whether the nodes accept the profile.
         self.pioneer: Borrower | None = None
         # Spares may dial from this time on. It is infinite until a node has accepted the profile.
         self.dial_after_s = math.inf

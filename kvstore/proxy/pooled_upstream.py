@@ -308,7 +308,7 @@ class PooledUpstream(Upstream):
         self._waiter_in = self._wait = None
 
     def _check_pioneer(self, *, has_answer: bool) -> None:
-        """Tell the pool once this client's own connection shows whether nodes accept its profile."""
+        """Tell the pool once this client's own connection shows if nodes accept its profile."""
         group, session = self._pioneer_of, self.session
         assert group is not None
         is_logged_in = session.is_logged_in or bool(session.state.logins)

@@ -4,11 +4,12 @@ Rule 1: an element is requeued only if it was certainly not read. A reset alone 
 because some libraries close every connection with a reset.
 Rule 2: until ONCE ACK, the node requeues an element by itself. After that, the proxy has to send
 ONCE NACK.
-Rule 3: the proxy may exit at any time, and then nobody sends ONCE NACK. So when the proxy gives up on
-an ONCE ACK, it hands the element to the application, although that may deliver it twice. And a
+Rule 3: the proxy may exit at any time, and then nobody sends ONCE NACK. So when the proxy gives up
+on an ONCE ACK, it hands the element to the application, although that may deliver it twice. And a
 stopping proxy requeues the elements that have not arrived.
-Rule 4: ONCE NACK needs the pop's session, which would expire before a silent worker is declared gone
-(``kvstore/system/keepalive.py``). So the proxy renews the session while the element is on its way.
+Rule 4: ONCE NACK needs the pop's session, which would expire before a silent worker is declared
+gone (``kvstore/system/keepalive.py``). So the proxy renews the session while the element is on its
+way.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Rule 1: it accepts exactly what a node accepts, and finds the same boundaries. Otherwise a batch
 would contain a different number of requests than its header says.
-Rule 2: memory is proportional to the bytes received, not to the sizes that headers announce. Time is
-linear too, except that an incomplete line, of at most 64 KiB, is scanned again.
+Rule 2: memory is proportional to the bytes received, not to the sizes that headers announce. Time
+is linear too, except that an incomplete line, of at most 64 KiB, is scanned again.
 """
 
 from __future__ import annotations
@@ -79,9 +79,7 @@ class RequestScanner:
         return len(self._begun) + len(self._line) + self._bulk_left_bytes
 
     def feed(self, data: bytes) -> list[Request]:
-        """Return the requests that ``data`` completes. A protocol error stops it, and sets
-        ``error``.
-        """
+        """Return the requests that ``data`` completes. A protocol error sets ``error``."""
         if not self.has_rest and (requests := short_requests(data)) is not None:
             return requests
         requests = []

@@ -69,14 +69,14 @@ class Shared:
     input_bytes: int = 0  # the unparsed input of all clients
     pool: Pool | None = None  # with --pool
     watched: WatchList = field(default_factory=WatchList)
-    # those with a ready connection
+    # The sessions of all upstreams that are connected and ready.
     ready_sessions: dict[Session, None] = field(default_factory=dict)
     # The upstreams of the clients that have sent CLIENT ID, keyed by the id that they were given.
     client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
     servers: list[asyncio.Server] = field(default_factory=list)  # the listeners for applications
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    # the tasks that SIGTERM waits for
+    # The tasks that a stopping proxy waits for.
     cleanups: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:

@@ -131,7 +131,7 @@ class SpecialRequests:
         return b""
 
     def _on_id(self, reply: bytes) -> bytes:
-        """Remember the reply to CLIENT ID, so that the id still works after a move to another node."""
+        """Remember the reply to CLIENT ID, so that the id still works after a failover."""
         known_id, upstream = reply[1:-2], self._upstream
         if reply.startswith(b":") and known_id not in self._known_ids:
             self._known_ids.append(known_id)

@@ -67,7 +67,7 @@ class Watchdog:
             upstream.move_if_idle()
 
     def _read_ahead(self) -> None:
-        """While a node is stopping, read ahead for slow subscribers, to get their tickets in time."""
+        """While a node stops, read ahead for slow subscribers, to get their tickets in time."""
         was_due = self._is_reading_ahead
         self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)
         if was_due or self._is_reading_ahead:

@@ -53,7 +53,7 @@ class WriteBarrier:
         self._waiting: dict[Writer, None] = {}  # the held writers that are not leavers, in order
         self._is_running = self._is_pass_due = False
         self._has_changed = asyncio.Event()
-        # set while ``fence_soon`` is pending
+        # The function that sends a fence. It is set while a ``fence_soon`` is pending.
         self._fence: Callable[[], Awaitable[None]] | None = None
 
     @property
@@ -160,7 +160,8 @@ class WriteBarrier:
                 await self._await_change()
         due = {*self._cluster.abandoned}
         while writers:
-            # The newest fences, because its client is the least likely to time out meanwhile.
+            # The newest writer sends the fence, because its client is the least likely to time out
+            # meanwhile.
             writer = writers.pop() if due else writers.popleft()
             if writer in self._waiting:
                 del self._waiting[writer]
@@ -168,8 +169,6 @@ class WriteBarrier:
                 while (due := due & self._cluster.abandoned.keys()) and writer.is_at_barrier:
                     await self._await_change()
 
-    # The newest writer sends the fence, because its client is the least likely to time out
-    # meanwhile.
     async def _await_change(self) -> None:
         self._has_changed.clear()
         with suppress(TimeoutError):

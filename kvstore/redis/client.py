@@ -283,7 +283,7 @@ class Redis(redis.Redis):
 
     def pipeline(self, *args: Any, **options: Any) -> redis.client.Pipeline:
         pipeline = super().pipeline(*args, **options)
-        # leave the pipeline of another base class alone
+        # If another base class has supplied its own pipeline class, leave that alone.
         if type(pipeline) is redis.client.Pipeline:
             pipeline.__class__ = _Pipeline
         return pipeline

@@ -70,7 +70,7 @@ def _is_from_application(error: BaseException, traceback: TracebackType) -> bool
         return not module.startswith(_IO_MODULES)
     if error.errno or isinstance(error, ssl.SSLError):
         return False
-    # an exception thrown into a greenlet surfaces in these modules
+    # An exception that is thrown into a greenlet surfaces in these modules.
     if module.startswith(_GREENLET_MODULES):
         return not _SOCKET_TIMEOUT.fullmatch(str(error))
     # An exception that was thrown into a thread has no arguments. asyncio's timeouts have none

@@ -24,7 +24,7 @@ class GuardedRetry:
 
     def __init__(self, policy: Any, connection: Any, session: Session) -> None:
         self.policy: Any = policy.policy if isinstance(policy, GuardedRetry) else policy
-        # weak, so that a dropped connection still closes
+        # The reference is weak, so that a connection still closes when the application drops it.
         self._connection = weakref.ref(connection)
         self._session = session
 

@@ -59,7 +59,7 @@ class Relays:
     def _relay(self, caller: socket.socket, name: str, peer_port: int) -> None:
         with suppress(OSError), caller:
             caller.setblocking(True)
-            # launcher.py sends the caller's name
+            # The first line is the calling node's name, which launcher.py sends.
             with caller.makefile("rb", buffering=0) as stream:
                 ends = {name, stream.readline().decode(errors="replace").strip()}
             with socket.create_connection((HOST, peer_port)) as callee:
