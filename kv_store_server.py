@@ -6,18 +6,26 @@
 This file starts a node and stops it. From top to bottom: the settings, the data directory, the
 ports, joining or bootstrapping a cluster, the threads, the signals, shutdown.
 
-Rule 1: nothing is served before the node belongs to a cluster. It bootstraps one only once, with
-``--primary`` or ``--bootstrap-expect`` and an empty data directory.
-Rule 2: clients and other nodes have separate ports and threads, so that no crowd of clients can
-hold up the heartbeats.
+Rule 1: no data is served before the node belongs to a cluster. A node bootstraps a cluster only at
+its first start, and only with ``--primary`` or ``--bootstrap-expect``. A single node that is
+configured like a Redis has ``--primary`` implicitly.
+
+Rule 2: clients and other nodes have separate ports, but one event loop (the thread ``raft-loop``)
+reads from both. So the loop must never block: a command that may block runs on its client's own
+thread. Another thread, ``raft-timer``, times the heartbeats and sends them (ADR 18).
+
 Rule 3: a bug crashes the process, loudly. A client's mistake closes at most its own connection.
 
-Exit status: 0 stopped by a signal; 1 a fault, or a port or directory that is in use: it may be
-started again; 2 wrong settings; 78 its data or its name are wrong here: another start can't help;
-79 it was removed from the cluster.
+Exit status:
 
-Read on in ``kvstore/connections/connection.py`` for the clients, in ``raft/node.py`` for the other
-nodes.
+    0     A signal stopped the node.
+    1     A fault occurred, or a port or the directory is in use. A restart may help.
+    2     The settings are wrong.
+    78    The node's data or its name are wrong for this cluster or host. A restart can't help.
+    79    The node was removed from the cluster.
+
+Read on in ``kvstore/connections/connection.py`` for the clients, and in ``raft/node.py`` for the
+other nodes.
 """
 
 from __future__ import annotations
@@ -38,7 +46,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
+# With PYTHONSAFEPATH, Python does not add the script's directory to the path by itself.
+sys.path.append(str(Path(__file__).resolve().parent))
 
 from kvstore.backups.backup_schedule import BackupSchedule
 from kvstore.bootstrap.admin_client import AdminClient
@@ -132,19 +141,21 @@ log = logging.getLogger(__name__)
 EXIT_FAULT: Final = 1
 EXIT_USAGE: Final = 2
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-# Sent when a terminal is closed or a log was rotated. By default they would kill the process.
+# These signals are sent when a terminal is closed or a log file is rotated. By default they would
+# kill the process.
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
 CATCH_UP_POLL_S: Final = 0.02
 SINGLE_NODE_GRACE_S: Final = 2.0
-IN_USE_TIMEOUT_S: Final = 10.0  # how long to wait for a process that is about to exit
+# How long to wait for another process to exit and release our port or data directory.
+IN_USE_TIMEOUT_S: Final = 10.0
 
-# The GIL switch interval. Python's default of 5 ms is as long as ten writes take: next to a client
-# that lists keys, the others then wait three times as long.
+# The GIL switch interval. Python's default of 5 ms is as long as ten writes take. With that
+# default, other clients wait three times as long while one client lists keys.
 GIL_SWITCH_INTERVAL_S: Final = 0.0005
 
-# Why a node can't start. A process that holds its port or directory will exit eventually; the rest
-# needs an operator.
+# The errors that keep a node from starting. IN_USE_ERRORS may pass by themselves, when the process
+# that holds the port or directory exits. The others need an operator.
 IN_USE_ERRORS: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
 SETTING_ERRORS: Final = (ConfigError, PasswordFileError, SecretFileError, CertificateError)
 STARTUP_ERRORS: Final = (
@@ -177,8 +188,9 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     use_one_malloc_arena()
     enlarge_futex_hash()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
-    # Blocked in every thread, so that ``main`` can wait for them. A handler would run only when
-    # main wakes, and a signal that the kernel gives to another thread does not wake it.
+    # Block the signals in every thread, so that the main thread can receive them with sigwait. A
+    # signal handler would not do: Python runs it only when the main thread wakes up, and a signal
+    # that the kernel delivers to another thread does not wake the main thread.
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *OTHER_SIGNALS))
     log_output.configure_logging(settings)
     # The manager reads this line: see ``kvstore/manager/last_start.py``.
@@ -192,15 +204,15 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         log.info("ignored %s=%s: Kubernetes sets it for a service", name, environ[name])
     exit_status = _run(settings)
     if exit_status in (EXIT_CONFIG, EXIT_REMOVED):
-        # Only a parent learns the exit status. This is for programs that watch a node they have
-        # not started.
+        # Only the parent process learns an exit status. Write it to a file too, for programs that
+        # monitor this node without having started it.
         with suppress(OSError):
             (settings.data_dir / "exit-status").write_text(f"{os.getpid()} {exit_status}\n")
     return exit_status
 
 
 def _check_config(settings: Settings) -> int:
-    """Run the start's checks, print their findings, and return the exit status."""
+    """Run the startup checks without starting, print their findings, and return the exit status."""
     try:
         with log_output.warnings_on_stderr():
             settings = start_checks.dry_run_settings(settings)
@@ -218,7 +230,7 @@ def _check_config(settings: Settings) -> int:
 
 
 def _check_addresses(settings: Settings) -> None:
-    """Raises AddressError unless each address is free, or may be in use by this very node."""
+    """Raise AddressError unless each address is free, or this node itself may be running on it."""
     is_running = is_locked(settings.data_dir)
     own_ports = ports_of_lock_holder(settings.data_dir / "lock") if is_running else set()
     ports = filter(None, (settings.port, settings.peer_port, settings.http_port))
@@ -227,7 +239,8 @@ def _check_addresses(settings: Settings) -> None:
     addresses += [(host, settings.port) for host in more_hosts]
     for host, port in addresses:
         try:
-            bind(host, port).close()  # without listening, it hinders no node that starts now
+            # The socket never listens, so it can't get in the way of a node that is starting.
+            bind(host, port).close()
         except PortTakenError:
             if own_ports is not None and port not in own_ports:
                 raise
@@ -254,7 +267,8 @@ def _run(settings: Settings) -> int:
     except OSError as error:
         log.error("can't start: %s", _explain_os_error(error, settings.data_dir))
         return EXIT_FAULT
-    # Only now: a second start that fails must not replace the file of the node that runs.
+    # Write the pid file only after the setup has succeeded. Otherwise a failed second start would
+    # overwrite the pid file of the running node.
     with daemon.pid_file(settings):
         return server.run()
 
@@ -268,7 +282,8 @@ class Server:
         Raises one of IN_USE_ERRORS or STARTUP_ERRORS, ConfigError or OSError.
         """
         self._clock = clock
-        # This comes first, because a node that has joined counts for the majority.
+        # Check the settings before joining. Once a node has joined, it counts toward the majority,
+        # and its failure to start would weaken the cluster.
         start_checks.check_settings(settings)
         self._settings = settings
         self._boot_id = new_id()
@@ -304,7 +319,8 @@ class Server:
         )
         self._file_users = start_checks.check_restore_and_users(settings, identity)
         self._admin_client = AdminClient(identity, self._boot_id, self._auth)
-        # A witness never learns from the log that peer authentication is required.
+        # Other nodes learn from the log that peer authentication is required. A witness does not
+        # apply the log, and a new node has none yet, so both require it from the start.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._auth_policy.require()
         # The ports.
@@ -358,7 +374,7 @@ class Server:
         )
 
     def _check_redis_files(self) -> bool:
-        """Whether this start has to load Redis' data."""
+        """Return whether this start has to load the data files of a Redis."""
         has_cluster = bool(self._disk.identity and self._disk.identity.cluster_id)
         if not has_cluster:
             discard_unfinished_load(self._settings, self._disk)
@@ -443,7 +459,7 @@ class Server:
         return identity
 
     def _load_state(self) -> StoreMachine:
-        """Load the saved keys. The machine of a witness stays empty."""
+        """Load the saved state from disk. On a witness, the state machine stays empty."""
         finish_load(self._settings)
         if self._http is not None:
             self._http.startup_status = partial(own_loading_text, self._settings.data_dir)
@@ -451,7 +467,7 @@ class Server:
             return StoreMachine(self._state, self._clock, progress)
 
     def _report_load_to_peers(self, identity: Identity) -> None:
-        """Tell the members that ask that this node is loading its state, until it serves them."""
+        """Answer other members' admin requests with "loading" until this node has started."""
         directory = self._settings.data_dir
         self._peers.on_admin_request = partial(loading_reply, directory, identity.member_id)
         self._peers.start_accepting(identity)
@@ -478,8 +494,8 @@ class Server:
             self._http.service = self._service
         self._clients.serve(self._service, self._crash)
         self._backups.start()
-        # The loaded objects stay, so the garbage collector need not scan them repeatedly. Since
-        # Python 3.14 it would scan each key: 0.1 s for a million.
+        # The loaded objects are long-lived, so exempt them from garbage collection. From Python
+        # 3.14 on, each full collection would scan every key, which takes 0.1 s for a million.
         gc.freeze()
         self._service.machine.local.system_key_hooks.add(gc.freeze)
         settings = self._settings
@@ -501,9 +517,13 @@ class Server:
         return self._exit_status
 
     def _await_users(self) -> bool:
-        """Admit no client until the users are ready: see ``UserFiles``. False if stopped meanwhile."""
+        """Wait until the ACL users are ready (see ``UserFiles``), and admit no client until then.
+
+        Returns False if a stop signal arrives first.
+        """
         settings = self._settings
-        # A single node needs a moment only, for which its first clients can wait.
+        # A single node is ready in a moment, so let its first clients wait instead of refusing
+        # them.
         grace = RealDeadline(SINGLE_NODE_GRACE_S if settings.redis.is_single_node else 0.0)
         while (reason := self._user_files.prepare()) and grace.left_s:
             time.sleep(CATCH_UP_POLL_S)
@@ -544,7 +564,7 @@ class Server:
         self._health_checks.stop()
         self._backups.stop()
         with suppress(RaftError):
-            # Clients then wait briefly, instead of for an election.
+            # With a leadership transfer, clients wait only briefly instead of for an election.
             self._node.transfer_leadership(None)
         if self._clients._move_clients():
             service.feeds.changes.send_final_progress()
@@ -564,7 +584,7 @@ class Server:
         self._disk.close()
 
     def _request_exit(self, exit_status: int) -> None:
-        """Make ``main`` stop the node and exit with this status. From any thread."""
+        """Make ``main`` stop the node and exit with this status. Any thread may call this."""
         self._exit_status = exit_status
         self._health_checks.stop()
         os.kill(os.getpid(), signal.SIGTERM)
@@ -587,7 +607,7 @@ class Server:
 
 
 def node_config(settings: Settings) -> NodeConfig:
-    """The settings for Raft."""
+    """Build the Raft library's configuration from the node's settings."""
     return NodeConfig(
         heartbeat_interval_s=settings.heartbeat_interval_s,
         election_timeout_min_s=settings.election_timeout_min_s,
@@ -604,12 +624,12 @@ def node_config(settings: Settings) -> NodeConfig:
 
 
 def _remove_stale_memory_dir(directory: Path) -> None:
-    """Remove the in-memory data directory of an earlier process, unless that still runs."""
+    """Remove the in-memory data directory that an earlier process left, unless it still runs."""
     with suppress(FileNotFoundError), (directory / "lock").open("rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            return  # opening the log will say so
+            return  # opening the log will report that the directory is locked
         shutil.rmtree(directory)
 
 
@@ -617,10 +637,11 @@ def _remove_stale_memory_dir(directory: Path) -> None:
 
 
 def wait_for_host(attempt: Callable[[], T]) -> T:
-    """The result of ``attempt``. It is tried again while the host lacks something that it needs.
+    """Call ``attempt`` until the host has the resource that it needs, and return its result.
 
-    At boot an address or a name may appear arbitrarily late. A port or a directory may be held by a
-    process that is about to exit: after IN_USE_TIMEOUT_S the error is raised.
+    While the host boots, an IP address or a host name may appear arbitrarily late, so there is no
+    timeout for those. A port or a directory may be held by a process that is about to exit. In that
+    case the error is raised after IN_USE_TIMEOUT_S.
     """
     deadline = RealDeadline(IN_USE_TIMEOUT_S)
     last_logged = ""
@@ -641,7 +662,8 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
 
 def _pause() -> None:
     """Sleep before the next attempt. Raises SystemExit if this process should stop."""
-    # sigtimedwait would not do: if a SIGSTOP outlasts it, it returns as if a signal had come.
+    # Don't use sigtimedwait here. If the process is suspended (SIGSTOP) beyond the timeout, that
+    # call returns as if a signal had arrived.
     time.sleep(PAUSE_S)
     _exit_if_stopped()
 
@@ -653,20 +675,20 @@ def _exit_if_stopped() -> None:
 
 
 def _with_port_owner(error: Exception) -> str:
-    """The text of an error; if a port is in use, also by which process."""
+    """Return the error's text. If a port is in use, add which process uses it."""
     if isinstance(error, PortTakenError):
         return f"{error} by {port_owner(error.port)}"
     return str(error)
 
 
 def _with_manual_link(error: Exception) -> str:
-    """The text of an error; if the log of this node is lost, also the section about that."""
+    """Return the error's text. If this node's Raft log is lost, add a link to the manual."""
     is_lost = isinstance(error, (CorruptLogError, DataFilesDeletedError))
     return f"{error} See {manual_links.REBUILD}" if is_lost else str(error)
 
 
 def _explain_os_error(error: OSError, data_dir: Path) -> str:
-    """The text of an error; if a disk is full or broken, or files are another user's, also what to do."""
+    """Return the error's text, with advice for a full or broken disk or for another user's files."""
     if data_dir.is_file():
         return f"--data-dir: {data_dir} is not a directory"
     if error.errno and (hint := foreign_files_hint(data_dir)):

@@ -13,7 +13,7 @@ check_python()
 
 
 class _OldModuleFinder:
-    """Finds released modules that have moved. It loads their table only when an import fails."""
+    """Lets moved modules be imported by their old names, after a normal import has failed."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         if not name.startswith("kvstore."):

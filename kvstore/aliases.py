@@ -1,8 +1,8 @@
-"""The alias tables of this package: released names, with their current names."""
+"""Maps names from earlier releases to their current names, so that old programs keep working."""
 
 from typing import Final
 
-# Each released module that has moved. Pickles of errors and values name some of them too.
+# The old and new name of each module that has moved. Old pickles contain some of the old names too.
 MOVED_MODULES: Final = {
     "kvstore.client_nodes": "kvstore.settings.address",
     "kvstore.cluster_commands": "kvstore.server_commands.admin_commands",
@@ -166,7 +166,7 @@ MOVED_MODULES: Final = {
     "kvstore.state.state_machine": "kvstore.persistence.state_machine",
     "kvstore.state.state_schema": "kvstore.persistence.state_schema",
 }
-# Names in those modules.
+# The old and new names of classes and functions in those modules.
 RENAMED: Final = {"Connection": "ClientConnection", "Node": "LocalNode", "counted": "pluralize"}
 
 STATUS_MEMBERS: Final = {
@@ -239,4 +239,4 @@ STORE_KEYWORDS: Final = {
     "run": "commands",
 }
 SERVER_KEYWORDS: Final = {"why": "reason"}
-REDIRECT_MEMBERS: Final = {"place": "address_for_slot"}  # of NotPrimaryError and its subclasses
+REDIRECT_MEMBERS: Final = {"place": "address_for_slot"}  # for NotPrimaryError and subclasses

@@ -1,13 +1,14 @@
 """The hierarchy of errors that a client can get.
 
 Rule 1: the class says whether the request was certainly *not done* (``definite``), or whether its
-outcome is *unknown*. No request that may be in the log gets a definite error (promise G4).
-Rule 2: ``code`` is the error's code in the plain-text protocol, ``resp_code`` its code in RESP.
-Redis' clients retry a request by themselves after some codes (MOVED, CLUSTERDOWN, LOADING ...).
-Only definite errors have those.
+outcome is *unknown*. A request that may still take effect never gets a definite error (promise G4).
 
-No I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py`` put these on the
-wire.
+Rule 2: ``code`` is the error's code in the plain-text protocol, and ``resp_code`` is its code in
+RESP. Redis clients retry a request by themselves after some codes (MOVED, CLUSTERDOWN, LOADING
+...), so only definite errors may use those codes.
+
+This module does no I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py``
+encode the errors for the wire.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from raft.core import errors as raft_errors
 from raft.util.aliases import alias_members
 
 NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
-# The text of a WrongPasswordError after which another node may let the client in.
+# A witness sends this text in a WrongPasswordError. It tells the client that another node may
+# accept the same password.
 UNKNOWN_AT_WITNESS: Final = (
     "this node is a witness, which knows no users: only the default user with its --password-file"
 )
@@ -37,8 +39,8 @@ class KVError(Exception):
     retryable: ClassVar[bool] = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Copies are made without a call of __init__, which may want other arguments than the
-        # message. An error that can't be read by another process hangs a multiprocessing pool.
+        # Copy and unpickle without calling __init__, because a subclass may need other arguments
+        # than the message. An error that can't be unpickled would hang a multiprocessing pool.
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
 
@@ -47,11 +49,11 @@ class BadRequestError(KVError):
 
 
 class NotYetKnownError(BadRequestError):
-    """During an upgrade: not all members know the command or option."""
+    """A command or option is not available yet, because some members still run an older version."""
 
     def __init__(self, message: str, needed: int = 0) -> None:
         super().__init__(message)
-        self.needed = needed  # the level that added it
+        self.needed = needed  # the cluster level that the command or option needs
 
     @classmethod
     def at(cls, level: int, needed: int) -> Self:
@@ -81,7 +83,7 @@ class MismatchError(KVError):
 
     def __init__(self, message: str, version: int) -> None:
         super().__init__(message)
-        self.version = version  # that the key has now; 0 if there is no such key
+        self.version = version  # the key's current version; 0 if the key does not exist
 
 
 class NotPrimaryError(KVError):
@@ -111,7 +113,7 @@ class WitnessError(NotPrimaryError):
 
 
 class MovedAwayError(NotPrimaryError):
-    """All keys have been migrated to another store. Nothing was done here: ask there."""
+    """All keys have been migrated to another store. Nothing was done; send the request there."""
 
     code = "MOVED"
     retryable = False
@@ -140,10 +142,10 @@ class NoPrimaryError(KVError):
 
 
 class StaleAdmissionError(NoPrimaryError):
-    """Users have changed, or a pause has begun, since the request was admitted. Not executed.
+    """The request was not executed, because users changed or a pause began after its admission.
 
-    The server admits it again. A client sees this only if a part of its pipeline has executed, or
-    after many attempts.
+    The server normally admits the request again by itself. A client sees this error only if part of
+    its pipeline has already executed, or after many attempts.
     """
 
     def __init__(
@@ -175,10 +177,10 @@ class BusyError(KVError):
 
 
 class NoSessionError(KVError):
-    """There is no such client session, or it has ended. Nothing was done now.
+    """The client session does not exist or has ended. This attempt was not executed.
 
-    Whether an earlier attempt under the same serial was done is unknown: the record of it is gone
-    with the session. Source: thesis 6.3.
+    Whether an earlier attempt with the same serial was executed is unknown, because that record was
+    deleted with the session. Source: thesis 6.3.
     """
 
     code = "NO_SESSION"
@@ -186,7 +188,7 @@ class NoSessionError(KVError):
 
 
 class SerialReusedError(KVError):
-    """This serial of the client session belongs to another command. Nothing was done."""
+    """The client session has already used this serial for another command. Nothing was done."""
 
     code = "SERIAL_REUSED"
     resp_code = "SERIALREUSED"
@@ -197,8 +199,8 @@ class AccessError(KVError):
 
     code = "AUTH"
     resp_code = "NOAUTH"
-    # The plain-text protocol reports this port, where other nodes can ask without a password. 0:
-    # none.
+    # The node's peer port, or 0. The plain-text protocol includes it in the error, so that another
+    # node can send its request to that port, which needs no password.
     peer_port: int = 0
 
 
@@ -221,11 +223,11 @@ class ForbiddenError(AccessError):
     def __init__(self, message: str, reason: str = "", what: str = "") -> None:
         super().__init__(message)
         self.reason = reason  # "command", "key" or "channel"
-        self.what = what  # its name
+        self.what = what  # the name of the forbidden command, key or channel
 
 
 class StrangerError(AccessError):
-    """Without a password, this node serves only clients of its own host."""
+    """No password is set, so this node serves only clients on its own host (protected mode)."""
 
     resp_code = "DENIED"
 
@@ -242,10 +244,10 @@ class OutcomeUnknownError(KVError):
 
 
 class AnswerForgottenError(OutcomeUnknownError):
-    """The answer to this serial of the client session is not kept. Nothing was done now.
+    """The session no longer has the reply for this serial. This attempt was not executed.
 
-    Either the client has said before that it had the answer. Or the answer was too large to keep:
-    then an earlier attempt has done the write.
+    Either the client has already confirmed that it received the reply, or an earlier attempt
+    executed the write and its reply was too large to keep.
     """
 
     code = "FORGOTTEN"
@@ -253,9 +255,10 @@ class AnswerForgottenError(OutcomeUnknownError):
 
 
 class ChangesGoneError(KVError):
-    """The changes after this revision are not kept any more, or belong to other data.
+    """The changes after this revision are no longer kept, or the revision is from other data.
 
-    To go on, watch the keys with ``since=0``: then all come first as they are.
+    To continue, watch the keys with ``since=0``. The feed then begins with the current value of
+    every key.
     """
 
     code = "GONE"

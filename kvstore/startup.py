@@ -1,8 +1,8 @@
 """Startup checks that explain a Python that is too old, or a missing package.
 
-``kvstore/__init__.py`` begins here, and each program imports something of ``kvstore`` before
-anything that an old Python lacks. So the programs, that file and this one have to be readable for
-Python 3.8.
+``kvstore/__init__.py`` runs these checks first, and each program imports ``kvstore`` before it uses
+anything that an old Python lacks. So the programs, ``kvstore/__init__.py`` and this file must be
+valid syntax for Python 3.8.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ PROGRAMS = (
     *("kv_store_server.py", "cluster_manager.py", "example_client.py", "test_replication.py"),
     *("kv-store-server", "kv-cluster", "kv-client", "kv-proxy"),  # as pip installs them
 )
-# Other people's packages have these names too. This is how ours begin.
+# Unrelated packages have these names too. Ours is recognized by the first characters of its
+# ``__init__.py``.
 PACKAGES = {"raft": '"""Raft: a state'}
 PACKAGES_OF_TOOLS = ("psutil", "rich")
-# Top-level names that this project installs. On PyPI they belong to others, or to nobody yet, so no message
-# may tell anybody to install them by name.
+# The top-level names that this project installs. On PyPI these names are unclaimed or belong to
+# other people, so no error message may advise installing them by name.
 OWN_NAMES = (
     *("raft", "kvstore", "kv_store_server", "cluster_manager", "example_client"),
     *("kv_client", "kv_errors", "tests", "benchmarks"),
@@ -28,25 +29,33 @@ _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
 def check_python() -> None:
-    """Raises ImportError if this Python is too old, or lacks ``raft``. Lets programs explain such errors."""
+    """Raise ImportError if this Python is too old or has no ``raft`` package.
+
+    In this project's own programs, also install the hook that explains such errors.
+    """
     if os.path.basename(sys.argv[0]) in PROGRAMS:
         import atexit
         import gc
 
         install_startup_excepthook()
-        atexit.register(gc.freeze)  # collecting garbage at the exit takes a fifth of a short run
+        # Skip the garbage collection at exit, which takes a fifth of a short run.
+        atexit.register(gc.freeze)
     if sys.version_info < (3, 11):  # noqa: UP036
         version = ".".join(map(str, sys.version_info[:3]))
         raise ImportError(f"Python 3.11 or newer is needed, and {sys.executable} is {version}")
     from importlib.util import find_spec
 
-    # A directory without its files is left if pip has removed the package, but not its __pycache__.
+    # After pip has removed a package, its directory may remain with only a __pycache__. Python
+    # finds that as a namespace package, which has no origin.
     if "raft" not in sys.modules and getattr(find_spec("raft"), "origin", None) is None:
         raise ImportError(_reinstall_advice("raft"))
 
 
 def install_startup_excepthook() -> None:
-    """Let this process say in a sentence what is not installed. For programs, before other imports."""
+    """Report a missing package or program in one sentence instead of a traceback.
+
+    A program calls this before its other imports.
+    """
     sys.excepthook = _excepthook
 
 
@@ -68,21 +77,21 @@ def _excepthook(
 
 
 def _explain_missing_program(error: FileNotFoundError) -> str:
-    """What to do if a program could not be started because it is not there. Otherwise empty."""
+    """Return advice if the error means that a subprocess's program is not installed; else ""."""
     import traceback
 
     name = error.filename
     if not isinstance(name, str) or os.path.basename(name) != name:
         return ""
     if traceback.extract_tb(error.__traceback__)[-1].name != "_execute_child":
-        return ""  # of subprocess: it was another file
+        return ""  # the error was not raised while starting a subprocess
     return f"this needs the program {name}: install it, or add its directory to PATH"
 
 
 def explain_import_error(error: ImportError) -> str:
-    """What to do about the error, if it is no fault of the program. Otherwise empty."""
+    """Return advice if the import failed because of the installation; "" if it may be a bug."""
     if error.name is None:
-        return str(error)  # a sentence already
+        return str(error)  # the message is already an explanation
     # Imported here, so that a program that needs only the errors loads little.
     import traceback
     from importlib.util import find_spec
@@ -97,7 +106,7 @@ def explain_import_error(error: ImportError) -> str:
                 "it, or install this program into a virtual environment of its own"
             )
     if name == "raft" and not _is_source_checkout():
-        # pip has put another version of the library in its place.
+        # pip has replaced our ``raft`` package with another version of it.
         return _reinstall_advice(error.name)
     if find_spec(name) is not None:
         return ""
@@ -117,7 +126,7 @@ def _is_source_checkout() -> bool:
 
 
 def _reinstall_advice(name: str) -> str:
-    """How to get back a module or a package that is a part of this project."""
+    """Return advice on how to restore a missing module or package of this project."""
     if _is_source_checkout():
         return f"{name} is a part of this project, and is missing in {_ROOT}: copy or clone all of it again"
     why = ""
@@ -130,7 +139,7 @@ def _reinstall_advice(name: str) -> str:
 
 
 def _pip_install_target(name: str) -> str:
-    """What to give pip for this package."""
+    """Return the arguments for ``pip install`` that install this package."""
     try:
         with open(os.path.join(_ROOT, "requirements.txt"), encoding="utf-8") as file:
             is_for_users = any(line.startswith(name) for line in file)
