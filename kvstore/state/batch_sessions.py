@@ -1,27 +1,33 @@
 """Batch sessions: the replicated state that makes a connection's requests execute exactly once.
 
-A client sends its requests in numbered *batches*, one at a time (``kvstore/client_state/batch_session.py``
-has the wire protocol). Each logged command carries a ``BatchTag``: the session, the batch number,
-the attempt, and the command's position in the batch. After a lost connection the client makes
-another attempt at any node, which first commits a *fence*:
+A client sends its requests in numbered *batches*, one at a time
+(``kvstore/client_state/batch_session.py`` has the wire protocol). Each logged command carries a
+``BatchTag``: the session, the batch number, the attempt, and the command's position in the batch.
+After a lost connection the client makes another attempt at any node, which first commits a *fence*:
 
     FENCE session batch attempt     end all earlier attempts at this batch
-    KEEP reply...                   tagged: keep the replies of a step that the script worker has
-                                    run; there are none if they were too large
+    KEEP reply...                   keep these replies, which the script worker has produced, under
+                                    the command's tag; it has no arguments if they were too large
 
-Rule 1: tags only grow. A command below the session's (batch, attempt, position) does nothing. So a
-frozen node that wakes up can't execute an attempt that was fenced.
-Rule 2: the first command opens the session, if its batch is above the *floor*: the highest batch
-of any dropped session. So a missing session has certainly executed nothing of such a batch.
-Rule 3: batch numbers follow cluster time, so that new batches are above the floor. A wrong clock
-can cause an ``EXPIRED`` error, but no duplicate.
-Rule 4: kept replies are *not* part of the replicated state, because that of a read such as
-RANDOMKEY differs between nodes. They are saved with their session, but left out of the hash and out
-of the decision which session is dropped. Each node discards them by its own budget.
-Rule 5: the undo record of an acknowledged pop *is* replicated, for ONCE NACK. It stays until the
-batch after the ACK's, or until newer ones exceed a budget that is the same on all nodes.
+Rule 1: a session's (batch, attempt, position) only grows, and a command with a lower tag is not
+executed. So a frozen node that wakes up can't execute an attempt that was fenced.
 
-``kvstore/state/store.py`` calls this while it applies an entry, under the store lock.
+Rule 2: the *floor* is the highest batch number of any dropped session. A command opens a missing
+session only if its batch is above the floor. For such a batch, a missing session proves that none
+of its commands has been executed.
+
+Rule 3: clients derive batch numbers from cluster time, so that new batches are above the floor. A
+wrong clock can cause an ``EXPIRED`` error, but never a duplicate.
+
+Rule 4: kept replies are *not* part of the replicated state, because the reply to a read such as
+RANDOMKEY differs between nodes. They are saved with their session, but affect neither the state
+hash nor the choice of the session to drop. Each node discards replies by its own memory budget.
+
+Rule 5: the undo record of an acknowledged blocking pop *is* replicated, because ONCE NACK needs it
+to put the element back. It is kept until the batch after the one with the ACK begins, or until
+newer records exceed a budget that is the same on all nodes.
+
+``kvstore/state/store.py`` calls this module while it applies an entry, under the store lock.
 """
 
 from __future__ import annotations
@@ -44,43 +50,48 @@ from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 BATCH_SESSION_TTL_MS: Final = 1000 * BATCH_SESSION_TTL_S
 BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one is dropped
-# The kept replies of one batch, and those of all sessions on one node.
+# Size limits for the kept replies of one batch, and for those of all sessions on one node.
 BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024
 ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
-UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024  # of all sessions; a larger one is kept alone
-SHORT_REPLY_BYTES: Final = 64  # see ``is_always_kept``
-SHORT_ERROR_BYTES: Final = 1024  # only a script that has run makes a longer one
-# The memory that they take beside the bytes of replies.
+# The limit for the undo records of all sessions. A single larger record is kept, but alone.
+UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024
+SHORT_REPLY_BYTES: Final = 64  # a reply up to this size is kept even over the batch limit
+SHORT_ERROR_BYTES: Final = 1024  # a longer error can only come from a script that has run
+# The memory that a session and a kept reply use in addition to the reply's bytes.
 SESSION_OVERHEAD_BYTES: Final = 500
 REPLY_OVERHEAD_BYTES: Final = 120
 
-# The rows share a table with ``kvstore/state/sessions.py``, whose ids are lower. The floor has this
-# row id, and a session has this plus its id.
+# Batch sessions are saved in the same table as the sessions of ``kvstore/state/sessions.py``, which
+# have lower row ids. The floor is saved under this row id, and a batch session under this number
+# plus its id.
 FLOOR_ROW: Final = 1 << 62
 SESSION_ID_MAX: Final = FLOOR_ROW - 1
 
-# One encoded reply; or one for each store command of a transaction. None: they were too large.
+# A command's encoded reply. A transaction has one item for each command that the store executed.
+# None means that the reply was too large to keep.
 KeptReply = Sequence[bytes] | None
-WATCH_FAILED: Final = (b"",)  # that of a transaction whose watched key had changed
+# The kept reply of a transaction that was aborted because a watched key had changed.
+WATCH_FAILED: Final = (b"",)
 
 _NEVER_MS: Final = 2**63
 _NS_PER_MS: Final = 10**6
 _FLOOR: Final = struct.Struct(">Q")
 _pack_for_hash = struct.Struct(">QQHHQ").pack
-# Batch, attempt, done_count, used_ms, used_order, settled_pop, whether replies are kept. Then each
-# reply as an argument list: its position, "+" (or "-" if it was too large), and its parts.
+# A saved session begins with batch, attempt, done_count, used_ms, used_order, settled_pop, and
+# whether replies are kept. Each reply follows as an argument list: its position, "+" (or "-" if it
+# was too large), and its parts.
 _ROW: Final = struct.Struct(">QHHQQQ?")
-_UNDO_POSITION: Final = -1  # in a row, the undo record looks like a reply at this position
+_UNDO_POSITION: Final = -1  # the undo record is saved like a reply at this position
 
 
 class BatchExpiredError(KVError):
-    """The batch is too old to open a session. Neither this command nor the rest will execute."""
+    """The batch is too old to open a session. None of its remaining commands will execute."""
 
     resp_code = "EXPIRED"
 
 
 class ResumeError(OutcomeUnknownError):
-    """This attempt at a batch can't go on. The client resumes the batch, preferably elsewhere."""
+    """This attempt at a batch can't continue. The client should retry, preferably at another node."""
 
     resp_code = "RESUME"
 
@@ -98,20 +109,23 @@ class BatchSession:
         self.id = session_id
         self.batch = self.attempt = 0
         self.done_count = 0  # the commands before this position are executed, or never will be
-        # The batch of the latest blocking pop that stays in effect although its delivery is gone.
+        # The batch number of the latest *settled* pop: a blocking pop that was acknowledged or
+        # can't be undone, and so is no longer tracked as a delivery. 0 if there is none.
         self.settled_pop = 0
-        self.undo_record = b""  # of that pop, while ONCE NACK can requeue it
+        self.undo_record = b""  # lets ONCE NACK put the settled pop's element back
         self.used_ms = 0
         self.used_order = 0  # restores the order of last use after a restart
         self.hash = 0
-        # By position. A missing one was not executed. None: this node has discarded them all.
+        # The kept replies by position in the batch. A command whose position is missing was not
+        # executed. None means that this node has discarded all replies of the batch.
         self.replies: dict[int, KeptReply] | None = {}
         self.replies_bytes = 0
-        # By position, ``versions_digest`` of each read whose reply was too large. They are not saved.
+        # For each read whose reply was too large to keep, the ``versions_digest`` of its keys, by
+        # position in the batch. This is not saved.
         self.read_versions: dict[int, bytes] | None = None
 
     def compute_hash(self) -> int:
-        """Its share of the state hash, which leaves out the replies."""
+        """Return this session's contribution to the state hash. Kept replies are left out."""
         head = _pack_for_hash(self.id, self.batch, self.attempt, self.done_count, self.settled_pop)
         return crc32(self.undo_record, crc32(head)) if self.undo_record else crc32(head)
 
@@ -132,7 +146,7 @@ class BatchSession:
 
     @classmethod
     def from_row(cls, session_id: int, data: bytes) -> BatchSession:
-        """The session that ``to_row`` turned into ``data``. Raises ValueError or struct.error."""
+        """Deserialize a session from the output of ``to_row``. Raises ValueError or struct.error."""
         session = cls(session_id)
         *progress, session.settled_pop, has_replies = _ROW.unpack_from(data)
         session.batch, session.attempt, session.done_count, session.used_ms, session.used_order = (
@@ -150,7 +164,7 @@ class BatchSession:
 
 
 def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
-    """Encode what a session keeps of a command that had this reply."""
+    """Encode a command's reply for keeping in its batch session. Returns None if it is too large."""
     if argv[0] == b"KEEP":
         return argv[1:] or None
     if reply_size_bytes(reply) > BATCH_REPLIES_BYTES_MAX:
@@ -166,9 +180,10 @@ def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
 
 
 def is_always_kept(reply: Sequence[bytes]) -> bool:
-    """Whether a reply is kept even if its batch is over the limit.
+    """Return whether a reply is short enough to be kept even if its batch is over the size limit.
 
-    Errors are, because a reply that was too large counts as proof that its command was executed.
+    Errors may be longer than other replies. They must be kept, because a retry takes a reply that
+    was dropped for its size as proof that the command was executed.
     """
     is_error = all(part[:1] == b"-" for part in reply)
     return sum(map(len, reply)) <= (SHORT_ERROR_BYTES if is_error else SHORT_REPLY_BYTES)
@@ -188,7 +203,8 @@ class BatchSessions:
         self._dirty = dirty
         self._sessions: OrderedDict[int, BatchSession] = OrderedDict()
         self._used_order = 0
-        self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()  # in the same order
+        # The sessions that have an undo record, also in order of last use.
+        self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()
         self._undo_records_bytes = 0
         # Local to this node: the sessions that have kept replies, the oldest batch first.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
@@ -199,7 +215,7 @@ class BatchSessions:
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of what the sessions, their replies and their undo records take on this node."""
+        """An estimate of the memory of the sessions, their replies and their undo records."""
         kept_bytes = self._replies_bytes + self._undo_records_bytes
         return SESSION_OVERHEAD_BYTES * len(self._sessions) + kept_bytes
 
@@ -207,10 +223,11 @@ class BatchSessions:
         return self._sessions.get(session_id)
 
     def refusal(self, tag: BatchTag, now_ms: int) -> BatchExpiredError | ResumeError | None:
-        """The error if the command with this tag must not execute; else None."""
+        """Return the error that forbids executing the command with this tag, or None if it may run."""
         session_id, batch, attempt, position, _ = tag
         if batch > max(self.floor, now_ms * _NS_PER_MS) + BATCH_SESSION_TTL_MS * _NS_PER_MS:
-            # As the floor, this number would expire the batches of all other clients.
+            # When this session is dropped, its batch number becomes the floor. A number this high
+            # would then make the batches of all other clients count as expired.
             return ResumeError("the batch number is far ahead of cluster time: see ONCE HELLO")
         session = self._sessions.get(session_id)
         if session is None:
@@ -222,16 +239,17 @@ class BatchSessions:
         return None
 
     def are_independent(self, session_ids: Sequence[int]) -> bool:
-        """Whether a command of one of these sessions can't cause the refusal of another's.
+        """Return True if no command of these sessions can cause another's to be refused.
 
-        It can if a session is named twice, or if opening one drops another and raises the floor.
+        That could happen if a session is listed twice, or if opening a new session drops an old
+        one, which raises the floor.
         """
         distinct = {*session_ids}
         new_count = sum(session_id not in self._sessions for session_id in distinct)
         return len(distinct) == len(session_ids) and len(self) + new_count <= BATCH_SESSIONS_MAX
 
     def fence(self, session_id: int, batch: int, attempt: int, now_ms: int) -> None:
-        """End all earlier attempts at a batch. Raises the error of ``refusal``."""
+        """End all earlier attempts at a batch. Raises the error that ``refusal`` returns, if any."""
         if refusal := self.refusal(BatchTag(session_id, batch, attempt, 2**16, 0), now_ms):
             raise refusal
         self._advance(session_id, batch, attempt, 0, now_ms)
@@ -245,9 +263,10 @@ class BatchSessions:
         *,
         bytes_max: float = math.inf,
     ) -> None:
-        """Record ``count`` executed commands, from ``tag`` on, that all had this reply.
+        """Record that ``count`` commands from ``tag`` on were executed, and all had this reply.
 
-        ``bytes_max`` is this node's budget for the replies of all sessions, if it is a lower one.
+        ``bytes_max`` is this node's budget for the replies of all sessions. It applies if it is
+        lower than ALL_REPLIES_BYTES_MAX.
         """
         session_id, batch, attempt, position, _ = tag
         session = self._advance(session_id, batch, attempt, position + count, now_ms)
@@ -270,9 +289,9 @@ class BatchSessions:
             self._discard_replies(oldest)
 
     def keep_versions(self, tag: BatchTag, versions_digest: Callable[[], bytes | None]) -> None:
-        """After ``keep``: note the versions of a read's keys if its reply was too large.
+        """Record the versions of a read's keys, if its reply was too large to keep.
 
-        While they stay the same, a later attempt can read again.
+        Call this after ``keep``. A retry may repeat the read as long as the versions are unchanged.
         """
         session = self._sessions[tag.session]
         is_too_large = (session.replies or {}).get(tag.position, ()) is None
@@ -283,7 +302,7 @@ class BatchSessions:
     def _advance(
         self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
     ) -> BatchSession:
-        """Move a session forward, or open it."""
+        """Advance a session to this batch, attempt and position, opening it if necessary."""
         self._touch(session_id)
         session = self._sessions.get(session_id)
         if session is None:
@@ -295,9 +314,11 @@ class BatchSessions:
             self._sessions.move_to_end(session_id)
         if session.undo_record:
             self._with_undo_record.move_to_end(session_id)
-            if session.batch not in (batch, session.settled_pop):  # the ACK's batch is over
+            # The batch after the pop holds its ACK. Once a further batch begins, the client can no
+            # longer send ONCE NACK.
+            if session.batch not in (batch, session.settled_pop):
                 self._discard_undo_record(session)
-        if batch != session.batch:  # the client has all replies to the previous one
+        if batch != session.batch:  # a new batch shows that the client has all earlier replies
             self._discard_replies(session)
             session.batch, session.done_count, session.replies = batch, 0, {}
         session.attempt = attempt
@@ -309,26 +330,29 @@ class BatchSessions:
         return session
 
     def is_pop_settled(self, session_id: int, batch: int) -> bool:
-        """Whether the blocking pop of this batch stays in effect, although its delivery is gone."""
+        """Return whether this batch's blocking pop is settled: acknowledged, or impossible to undo."""
         session = self._sessions.get(session_id)
         return session is not None and session.settled_pop == batch != 0
 
     def set_settled_pop(self, session_id: int, batch: int) -> None:
-        """Set what ``is_pop_settled`` reports; 0 for none. Does nothing without such a session.
+        """Record that this batch's blocking pop is settled. Batch 0 means that no pop is.
 
-        The undo record of the previous pop is discarded.
+        Discards the undo record of the previous pop. Does nothing if the session does not exist.
         """
         if session := self._sessions.get(session_id):
-            self._discard_undo_record(session)  # first: a save in progress needs the old row
+            # This must come first, because it lets a save in progress copy the row before it
+            # changes.
+            self._discard_undo_record(session)
             session.settled_pop = batch
             self._update_hash(session)
 
     def keep_undo_record(
         self, session_id: int, record: bytes, now_ms: int, *, bytes_max: int | None
     ) -> None:
-        """Keep the undo record of the pop that has just been settled. The oldest ones make room.
+        """Keep the undo record of a pop that was just acknowledged. Old records make room.
 
-        ``bytes_max`` is the budget under a memory limit. It must be the same on all nodes.
+        ``bytes_max`` is the budget for all undo records if a memory limit is set. It must be the
+        same on all nodes.
         """
         session = self._sessions.get(session_id)
         if session is None or (bytes_max is not None and len(record) > bytes_max):
@@ -340,7 +364,8 @@ class BatchSessions:
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)
-        # This counts as a use, so that ``load`` finds the same order.
+        # Count this as a use of the session, so that ``load`` restores the records in the same
+        # order.
         self._advance(session_id, session.batch, session.attempt, 0, now_ms)
 
     def undo_record(self, session_id: int, batch: int) -> bytes:
@@ -396,13 +421,13 @@ class BatchSessions:
         self.expires_ms = _NEVER_MS
 
     def drop_all(self) -> None:
-        """Drop all sessions, as after a restore: their clients may have gone on since the backup."""
+        """Drop all sessions, as after a restore, when they lag behind their clients."""
         self.expire(_NEVER_MS)
 
     # ---- To the disk and back ----
 
     def row(self, row_id: int) -> SessionRow | None:
-        """The row with this id for the disk; None if there is none."""
+        """Return the row to save under this id, or None if there is no such row."""
         if row_id == FLOOR_ROW:
             return (row_id, _FLOOR.pack(self.floor)) if self.floor else None
         session = self._sessions.get(row_id - FLOOR_ROW)

@@ -1,14 +1,17 @@
-"""Decides whether a transaction or script fits under the memory ceiling, before it writes anything.
+"""Decides whether a transaction or script fits under the memory limit, before it writes anything.
 
-What a command creates depends on the commands before it, and a store can't roll back. So writes that
-might not fit are first executed on an overlay (``kvstore/data/engine/overlay.py``). They are then
-refused together, or executed without any check.
+How much a command adds depends on the commands before it, and the store can't roll back. So writes
+that might not fit are first executed on an overlay (``kvstore/data/engine/overlay.py``). Then they
+are either refused together, or executed on the store without further checks.
 
-Rule 1: the size of a request does not count toward the ceiling: admission has seen it, as it sees
-that of a large SET.
-Rule 2: writes that leave the data no larger than it was fit, even beyond the ceiling.
-Rule 3: every node decides a transaction for itself, so all must decide alike. Nothing here changes
-without a new level, nor does the flag ``amplifies`` of a command. Only the primary decides a script.
+Rule 1: the request's own size does not count toward the limit. It was already checked when the
+request was admitted, as the size of a large SET is.
+
+Rule 2: writes that don't make the data larger always fit, even if the data is over the limit.
+
+Rule 3: every node makes this decision for a transaction by itself, so all must reach the same
+result. A change to this module, or to a command's flag ``amplifies``, therefore needs a new cluster
+level. For a script, only the primary decides.
 
 The caller holds the store lock.
 """
@@ -29,7 +32,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import queued_commands_size_bound
 
-# A write without the flag ``amplifies`` is taken to add at most this multiple of its request.
+# A write without the flag ``amplifies`` is assumed to add at most this many times its own size.
 _GROWTH_FACTOR: Final = 8
 
 _WRITES: Final = {
@@ -43,7 +46,7 @@ _AMPLIFYING: Final = frozenset(
 
 
 def is_write_on_keys(argv: Argv) -> bool:
-    """Whether a command can change keys, rather than read them or concern a session."""
+    """Return whether a command can change keys. Reads and session commands can't."""
     return argv[0].upper() in _WRITES
 
 
@@ -55,16 +58,17 @@ def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
 
 
 def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:
-    """Whether the first write's own check, which comes before any change, is enough for all.
+    """Return whether the writes after the first one certainly fit, so that no dry run is needed.
 
-    So ZUNIONSTORE followed by DEL or EXPIRE is not computed twice.
+    The first write checks the memory limit itself, before it changes anything. This shortcut keeps
+    a ZUNIONSTORE that is followed by DEL or EXPIRE from being computed twice.
     """
     headroom_bytes = keys.blocks.memory_guard.bytes_max - keys.data_bytes
     return not needs_dry_run([argv for _, argv in writes[1:]], headroom_bytes)
 
 
 def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
-    """Raises OutOfMemoryError unless the writes fit under the limit of the running entry."""
+    """Raise OutOfMemoryError unless the writes fit under the current log entry's memory limit."""
     with DryRun(keys, keys.context.now_ms) as dry_run:
         dry_run.run(writes, keys.blocks.memory_guard.bytes_max, [argv for _, argv in writes])
 
@@ -72,7 +76,7 @@ def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
 class _RequestGuard(MemoryGuard):
     """A memory guard that charges a command with all that its request has added so far."""
 
-    start_bytes = 0  # the data before the request
+    start_bytes = 0  # the size of the data before the request
 
     def require(self, used_bytes: int, kept_bytes: int, temporary_bytes: int, now_ms: int) -> None:
         added_bytes = used_bytes - self.start_bytes + kept_bytes
@@ -94,13 +98,15 @@ class DryRun:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._store_guard.copy_wanted_from(self._guard)  # so that a cache makes room for a retry
+        # Pass on how much memory was missing, so that eviction can make room for a retry.
+        self._store_guard.copy_wanted_from(self._guard)
         self._overlay.close()
 
     def run(self, writes: Sequence[Write], bytes_max: int, admitted: Sequence[Argv]) -> None:
         """Execute one request's writes. Raises OutOfMemoryError if the data exceeds ``bytes_max``.
 
-        0 means no limit. ``admitted`` are the commands whose size does not count: see rule 1.
+        A ``bytes_max`` of 0 means no limit. The size of the commands in ``admitted`` does not count
+        toward the limit, because it was checked when they were admitted.
         """
         context, databases, guard = self._overlay.context, self._overlay.databases, self._guard
         context.next_revision = context.revision + 1
@@ -116,7 +122,7 @@ class DryRun:
             except OutOfMemoryError:
                 raise
             except KVError:
-                pass  # its reply, which changes nothing
-            # A command does not check small amounts itself, and they add up.
+                pass  # a command that fails changes nothing
+            # Commands don't check small additions themselves, and those can add up.
             if name in _AMPLIFYING or number == len(writes):
                 guard.require(keys.data_bytes, 0, 0, context.now_ms)

@@ -1,22 +1,26 @@
 """Encodes write commands, with their envelopes, as the payload of log entries.
 
-An entry is stored and committed whole, but each of its commands succeeds or fails alone. Each has
-an *envelope*: its database, and its position in the client's session or batch session.
+An entry is stored and committed whole, but each of its commands succeeds or fails alone. Each
+command has an *envelope*: its database, and its position in the client's session or batch session.
+There are four formats:
 
-    format 4    a header, a column for each field of the envelopes that any of them has, the args;
-                or the header, the tags of any batches, and fast-path SETs as they were sent.
-                From level 9 on, the header of clients' writes ends with their ACL revision,
-                which from level 10 on their user may follow
-    format 3    the same without envelopes: before level 6 they are encoded as args
-    format 1    one command, with its envelope as args: for the servers' internal entries
-    format 2    one command of a client session, at level 1
+- Format 4 holds many commands. After the header comes one *column* for each envelope field that
+  any command uses, and then the arguments. An entry of fast-path SETs instead has their batch
+  tags, if any, and then the SETs in RESP as the clients sent them. From level 9 on, the header
+  of client writes ends with their ACL revision. From level 10 on, their user's name may follow.
+- Format 3 holds many commands, without columns. Clusters below level 6 use it.
+- Format 2 holds one command of a client session. Clusters at level 1 use it.
+- Format 1 holds one command. The servers use it for their internal entries.
 
-    IN database                                       these args may precede a command,
-    TAG session batch attempt position flags          and these,
-    SESSION DO session serial first-unanswered        and these
+In formats 1 and 3, the envelope is encoded as arguments in front of the command. Each of these
+prefixes is optional:
+
+    IN database
+    TAG session batch attempt position flags
+    SESSION DO session serial first-unanswered
 
 All numbers are big-endian. Logs on disk hold these bytes, so a change needs a new format number. A
-new column needs only a new level: a node refuses columns that it does not know.
+new column needs only a new cluster level, because a node refuses columns that it does not know.
 """
 
 from __future__ import annotations
@@ -37,12 +41,12 @@ from kvstore.protocol.replies import Argv
 from kvstore.version import ENVELOPES_LEVEL
 from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 
-# The session, the serial of a command in it, and the first serial whose answer the client has not
-# seen yet.
+# The session's id, the command's serial, and the first serial whose reply the client has not
+# received yet.
 SessionTag = tuple[int, int, int]
 
 
-# Batches of fast-path SETs: the tag of each batch's first SET, and the number of its SETs.
+# For each batch in an entry of fast-path SETs: the tag of its first SET, and its number of SETs.
 TaggedRuns = Sequence[tuple[BatchTag, int]]
 
 
@@ -50,44 +54,50 @@ class Envelope(NamedTuple):
     """A logged command's database and tags."""
 
     database: int = 0
-    session_tag: SessionTag | None = None  # None: it belongs to no session
-    batch_tag: BatchTag | None = None  # None: it belongs to no batch session
+    session_tag: SessionTag | None = None  # None if the command is not in a session
+    batch_tag: BatchTag | None = None  # None if the command is not in a batch session
 
 
 Write = tuple[Envelope, Argv]
 
-# The envelopes that have nothing but a database. Most writes have the first one.
+# One shared envelope without tags for each database. Most writes use the one for database 0.
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 NO_ENVELOPE: Final = IN_DATABASE[0]
 
 
 _FORMAT_SINGLE: Final = 1
-_HEADER = struct.Struct(">BQI")  # format, now_ms, argc; the length of each arg; the args
-_TIMESTAMP = struct.Struct(">Q")  # follows the format in all but the next one
+# Format 1: the format number, now_ms and argc. Then come the length of each arg, and the args.
+_HEADER = struct.Struct(">BQI")
+_TIMESTAMP = struct.Struct(">Q")  # follows the format number, except in format 2
 _FORMAT_SINGLE_IN_SESSION: Final = 2
-_SESSION_HEADER = struct.Struct(">BQQQBQI")  # format and a SessionTag; then a payload of format 1
+# Format 2: the format number and a SessionTag, followed by a payload of format 1.
+_SESSION_HEADER = struct.Struct(">BQQQBQI")
 _FORMAT_COMMANDS: Final = 3
 _FORMAT_ENVELOPES: Final = 4
-# Format, now_ms, the number of commands, the total number of args. Then each command's argc, the
-# length of each arg, and the args.
+# Formats 3 and 4: the format number, now_ms, the number of commands, and the total number of args.
+# Then come each command's argc, the length of each arg, and the args.
 _COMMANDS_HEADER = struct.Struct(">BQII")
-# In format 4 a byte follows that says which columns are there, and then these.
-_DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
-_BATCH_TAGS: Final = 8  # from level 8 on: a BatchTag for each, all 0 for none
-# Instead of columns: all commands are SETs without an envelope, and the rest is RESP.
+# In format 4, the header is followed by a byte of flags (``which``) that says which columns are
+# present, and then by the columns. _DATABASES is a column with one byte for each command. _SESSIONS
+# has a SessionTag for each command, all zeros if the command has none.
+_DATABASES, _SESSIONS = 1, 2
+# From level 8 on: a column with a BatchTag for each command, all zeros if the command has none.
+_BATCH_TAGS: Final = 8
+# There are no columns. All commands are SETs without an envelope, and the rest of the payload is
+# RESP.
 _SETS: Final = 4
-# Likewise with tags: the number of TaggedRuns, and these, precede the RESP.
+# Like _SETS, but the RESP is preceded by the number of TaggedRuns and by the runs themselves.
 _TAGGED_SETS: Final = 12
-# From level 9 on, beside any of those: an ACL revision follows that byte, and precedes the rest.
+# From level 9 on: an ACL revision directly follows the byte of flags.
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
-# From level 10 on, beside an ACL revision: the length and the name of a user follow it.
+# From level 10 on: the ACL revision is followed by the length of a user's name, and the name.
 _HAS_USER: Final = 32
 _USER_LENGTH_BYTES: Final = 4
-# From level 9 on, beside columns or none: a memory limit precedes them.
+# From level 9 on: a memory limit precedes the columns. Entries of fast-path SETs never have one.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
-_WHICH_AT: Final = _COMMANDS_HEADER.size  # the index of the byte that says which columns are there
+_WHICH_AT: Final = _COMMANDS_HEADER.size  # the offset of the byte of flags
 _USER_AT: Final = _WHICH_AT + _WITH_ACL_REVISION.size
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
@@ -101,11 +111,15 @@ _RUN = struct.Struct(">QQHHBH")
 # ---- Envelopes as args --------------------------------------------------------------------------
 
 
-ENVELOPE_PREFIXES: Final = frozenset((b"IN", b"TAG", b"SESSION"))  # how such args may begin
+# The first argument of a command whose envelope is encoded as arguments is one of these.
+ENVELOPE_PREFIXES: Final = frozenset((b"IN", b"TAG", b"SESSION"))
 
 
 def split_envelope(argv: Argv, database: int = 0) -> Write:
-    """Split the IN, TAG and SESSION DO prefixes off a command, as its envelope. Raises ValueError."""
+    """Strip the IN, TAG and SESSION DO prefixes from a command, and return (envelope, command).
+
+    Raises ValueError for a malformed prefix.
+    """
     if argv[0] == b"IN":
         database, argv = int(argv[1]), argv[2:]
         if not 0 <= database < DATABASES_MAX:
@@ -140,7 +154,10 @@ def with_batch_tag(write: Write, tag: BatchTag | None) -> Write:
 
 
 def encode_payload(now_ms: int, argv: Argv) -> bytes:
-    """Encode one validated command, envelope inline, and its timestamp as ``Entry.data``."""
+    """Encode a timestamp and one validated command as ``Entry.data``.
+
+    If the command has an envelope, ``argv`` must include it as prefix arguments.
+    """
     argc = len(argv)
     if argc > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
         (_, session_tag, _), argv = split_envelope(argv)
@@ -176,11 +193,12 @@ def encode_batch(
     memory_limit: int = 0,
     user: bytes = b"",
 ) -> bytes:
-    """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``.
+    """Encode a timestamp and validated commands that are proposed together as ``Entry.data``.
 
-    ``acl_revision`` is the one under which clients' writes were admitted. ``memory_limit`` bounds
-    what they create (``kvstore/data/engine/memory_guard.py``). Both need level 9. ``user`` is
-    the one who has sent all the writes, and needs level 10.
+    ``acl_revision`` is the ACL revision under which the client writes were admitted.
+    ``memory_limit`` limits how far they may grow the data
+    (``kvstore/data/engine/memory_guard.py``). Both need cluster level 9. ``user`` is set if one
+    user sent all the writes, and needs level 10.
     """
     if level < ENVELOPES_LEVEL:
         return encode_argvs(now_ms, [*map(inline_envelope, writes)])
@@ -196,7 +214,7 @@ def encode_batch(
 
 
 def _encode_which(which: int, acl_revision: int | None, user: bytes) -> bytes:
-    """Encode the byte that says which columns follow, and any ACL revision with its user."""
+    """Encode the flags that say which columns follow, and then the ACL revision and user, if given."""
     if acl_revision is None:
         return bytes((which,))
     if not user:
@@ -227,10 +245,10 @@ def pack_into_entries(
     memory_limit: int = 0,
     user: bytes = b"",
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
-    """Encode ``writes`` as few entries, and yield each payload with its commands.
+    """Encode ``writes`` into as few entries as possible, and yield each payload with its commands.
 
-    The commands of an entry take SHARED_ENTRY_BYTES_MAX at most, unless it has a single one. At level 1
-    each command is an entry.
+    The commands of one entry take at most SHARED_ENTRY_BYTES_MAX, unless it has only one command.
+    At cluster level 1, each command gets its own entry.
     """
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
@@ -254,9 +272,10 @@ def pack_into_entries(
 
 
 def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
-    """Merge fast-path SETs that are proposed together into one group per entry.
+    """Merge groups of fast-path SETs that are proposed together, and yield one group per entry.
 
-    Needs ENVELOPES_LEVEL. An entry has SHARED_ENTRY_BYTES_MAX at most, unless it is a single input group.
+    A merged group has at most SHARED_ENTRY_BYTES_MAX, but an input group is never split. The
+    cluster must have reached ENVELOPES_LEVEL.
     """
     begin = size_bytes = 0
     for end, group in enumerate(groups):
@@ -271,7 +290,11 @@ def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
 def merge_tagged_sets(
     groups: Sequence[tuple[BatchTag, FastPathSets]],
 ) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
-    """Like ``merge_fast_path_sets``, for the batches of sessions, each with its first tag."""
+    """Merge groups of fast-path SETs from batch sessions, and yield one group per entry.
+
+    Each input group comes with the tag of its first SET. Each merged group is yielded with the tags
+    and lengths of the groups that it contains.
+    """
     rest = iter(groups)
     for merged in merge_fast_path_sets([sets for _, sets in groups]):
         runs, left_count = [], len(merged)
@@ -289,7 +312,10 @@ def encode_set_commands(
     acl_revision: int | None = None,
     user: bytes = b"",
 ) -> bytes:
-    """Encode a group of fast-path SETs as ``Entry.data``. ``runs`` cover all of them, or none."""
+    """Encode a group of fast-path SETs as ``Entry.data``.
+
+    ``runs`` is either empty, or gives the batch tags of all the SETs.
+    """
     count = len(sets.keys)
     header = _COMMANDS_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
     header += _encode_which(_TAGGED_SETS if runs else _SETS, acl_revision, user)
@@ -300,12 +326,12 @@ def encode_set_commands(
 
 
 def with_timestamp(data: bytes, now_ms: int) -> bytes:
-    """Replace a payload's timestamp. Not for format 2 (a client session at level 1)."""
+    """Replace a payload's timestamp. The payload must not have format 2."""
     return b"".join((data[:1], _TIMESTAMP.pack(now_ms), data[1 + _TIMESTAMP.size :]))
 
 
 def without_timestamp(data: bytes) -> bytes:
-    """A payload as the secondary that forwarded it has encoded it."""
+    """Return the payload with timestamp 0, which is how a secondary encodes a forwarded write."""
     return with_timestamp(data, 0) if data[:1] != b"\x02" else data
 
 
@@ -344,7 +370,7 @@ def payload_memory_limit(data: bytes) -> int:
 
 
 def _decode_which(data: bytes) -> tuple[int, int]:
-    """Decode which columns a payload of format 4 has, and where they begin."""
+    """Return the column flags of a format 4 payload, and the offset at which its body begins."""
     if not (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
         return which, _WHICH_AT + 1
     if not which & _HAS_USER:
@@ -356,9 +382,9 @@ def _decode_which(data: bytes) -> tuple[int, int]:
 def decode_set_commands(
     data: bytes, known: dict[bytes, FastPathSets] | None = None
 ) -> tuple[int, FastPathSets, TaggedRuns] | None:
-    """The inverse of ``encode_set_commands``; None for any other payload.
+    """Decode the output of ``encode_set_commands``. Returns None for any other payload.
 
-    ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
+    ``known`` caches SETs that are already parsed, keyed by their bytes. A cache hit is removed from
     it.
     """
     if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES or not data[_WHICH_AT] & _SETS:
@@ -382,7 +408,10 @@ def decode_set_commands(
 
 
 def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
-    """Decode the runs whose count is at ``at``, and return where they end. None if cut short."""
+    """Decode the tagged runs at offset ``at``, and return them with the offset of their end.
+
+    Returns no runs if the data is truncated.
+    """
     begin = at + _RUNS_COUNT.size
     end = begin + _RUN.size * int.from_bytes(data[at:begin])
     if end > len(data):
@@ -393,7 +422,7 @@ def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
 def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
     """Decode a payload into its timestamp, and the commands with their envelopes.
 
-    Raises ValueError for bytes that no function here makes.
+    Raises ValueError if the payload is malformed, or has an unknown format or column.
     """
     if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES:
         now_ms, commands = decode_argvs(data)
@@ -478,7 +507,7 @@ def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
 
 
 def _decode_column(data: bytes, at: int, count: int, field: struct.Struct) -> tuple[list[Any], int]:
-    """Decode ``count`` fields that begin at ``at``, and return where they end."""
+    """Decode ``count`` fields at offset ``at``, and return them with the offset of their end."""
     end = at + field.size * count
     if len(data) < end:
         raise ValueError("a payload's columns are cut short")
@@ -507,7 +536,7 @@ def _decode_args(data: bytes, at: int, count: int) -> list[bytes]:
     lengths = _lengths(count).unpack_from(data, at)
     if (end := sum(lengths, start)) != len(data):
         raise ValueError(f"a payload of {len(data)} bytes says that it has {end}")
-    # It shares the bytes of ``data``, and ``read`` takes a third of the time of a slice.
+    # BytesIO does not copy ``data``, and its ``read`` is three times as fast as slicing.
     args = BytesIO(data)
     args.seek(start)
     return [*map(args.read, lengths)]

@@ -1,16 +1,22 @@
 """The log commands for scripts that a secondary forwards to the primary.
 
-    REPLY name has-written calls reply*          a request's replies, in the entry with its writes
+A secondary can forward a script request in two ways. If it sends the request as a message, the
+primary logs only the result:
 
-It changes no state, so the primary must log it once at most (``kvstore/scripts/forward_receiver.py``).
-A *logged* request (``kvstore/scripts/forward_by_log.py``) goes through the state instead:
+    REPLY name has-written calls reply*          the replies, in the same entry as the writes
+
+REPLY changes no state, so the store can't detect a duplicate. The primary must log it at most once
+(``kvstore/scripts/forward_receiver.py``).
+
+If the secondary writes the request to the log (``kvstore/scripts/forward_by_log.py``), the request
+waits in the replicated state until a primary answers it:
 
     JOB name text                                a script request from a client of another node
-    CALLED name text                             the calls that its scripts made, if that node asked
-    ANSWER name count reply* (EXEC's args)       the primary has run it: its replies, and its writes
+    CALLED name text                             the commands that its scripts called, if requested
+    ANSWER name count reply* (EXEC's args)       the request's replies and its writes
 
-CALLED precedes ANSWER in the same transaction. ``ForwardedScriptTable`` applies them, under the
-store lock.
+CALLED precedes ANSWER in the same transaction. ``ForwardedScriptTable`` applies these commands,
+under the store lock.
 """
 
 from __future__ import annotations
@@ -45,13 +51,13 @@ def encode_script_result(
 
 
 def decode_script_result(argv: Argv) -> tuple[Sequence[bytes], Argv]:
-    """The replies, and the EXEC with what was written, if anything was."""
+    """Split an ANSWER into its replies and the EXEC with the script's writes, which may be empty."""
     end = 3 + int(argv[2])
     return argv[3:end], argv[end:]
 
 
 class _Store(Protocol):
-    """What ``ForwardedScriptTable`` reads of its store."""
+    """The part of the store that ``ForwardedScriptTable`` reads."""
 
     applied_index: int
     local: LocalState
@@ -61,17 +67,23 @@ class ForwardedScriptTable:
     """Reports the results of forwarded scripts, and holds the requests that wait in the state."""
 
     def __init__(self, store: _Store, system: SystemKeyspace) -> None:
-        self._store: _Store = proxy(store)  # a cycle would keep a replaced store in memory
+        # A weak reference, because a cycle would keep a replaced store in memory.
+        self._store: _Store = proxy(store)
         self._system = system
-        self.requests: dict[bytes, bytes] = {}  # that wait for the primary, by name; never replaced
-        self._calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
+        # The requests that wait for the primary, by name. The store shares this dict, so it must
+        # never be replaced by another one.
+        self.requests: dict[bytes, bytes] = {}
+        self._calls: dict[bytes, bytes] = {}  # from CALLED, kept until the request's ANSWER
 
     def commands(self) -> dict[bytes, CommandFunction]:
-        """The log commands that the table applies alone. For ANSWER, the store calls ``complete``."""
+        """Return the handlers of this table's log commands.
+
+        ANSWER is not among them. The store applies it, and calls ``complete``.
+        """
         return {b"REPLY": self._apply_reply, b"JOB": self._apply_job, b"CALLED": self._apply_called}
 
     def load(self) -> None:
-        """Index the requests in the system keys, once those are loaded."""
+        """Rebuild ``requests`` from the system keys, after those have been loaded."""
         for name in self._system.suffixes(SCRIPT_REQUEST):
             if text := self._system.text_of(SCRIPT_REQUEST + name):
                 self.requests[name] = text
@@ -82,7 +94,10 @@ class ForwardedScriptTable:
             self._set_request(name, b"")
 
     def complete(self, answer: Argv) -> Argv:
-        """End a waiting request by its ANSWER. Returns the EXEC with its writes, if it has any."""
+        """Remove the waiting request that an ANSWER names, and report its result to the observers.
+
+        Returns the EXEC with the script's writes, which is empty if there were none.
+        """
         name, store = answer[1], self._store
         replies, written = decode_script_result(answer)
         calls = self._calls.pop(name, b"")
@@ -106,7 +121,7 @@ class ForwardedScriptTable:
         return OK
 
     def _apply_called(self, keys: Keyspace, argv: Argv) -> Reply:
-        """CALLED: record the calls of a script request whose ANSWER comes next."""
+        """CALLED: remember which commands a request's scripts called, until its ANSWER is applied."""
         if argv[1] in self.requests:
             self._calls[argv[1]] = argv[2]
         return OK

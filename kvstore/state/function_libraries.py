@@ -1,11 +1,11 @@
 """Function libraries for FCALL: their storage, metadata and dump format.
 
-All libraries are stored in one system key (``system_keys.LIBRARIES``). So a change to one
-sees all others, and no two can have a function of the same name, ignoring case. Each library is
-stored with the list of its functions, made when it was loaded. So a node can list them without
-running Lua.
+All libraries are stored in one system key (``system_keys.LIBRARIES``). So a change to one library
+is checked against all others, and no two can have a function of the same name, ignoring case. Each
+library is stored with the list of its functions, so a node can list them without running Lua.
 
-FUNCTION DUMP has Redis' format: each library's code behind a mark, then the trailer of any dump.
+FUNCTION DUMP uses Redis' format: for each library an opcode byte and its code, and at the end the
+same trailer as in DUMP.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from kvstore.protocol.arguments import printable
 from kvstore.protocol.resp import split_inline
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
-# Each change writes all of them into the log.
+# The total size is limited because every change writes all libraries to the log.
 LIBRARIES_BYTES_MAX: Final = 8 * 1024 * 1024
 FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
-_MARK: Final = b"\xf5"  # before each library in a dump of Redis 7.0 and later
+_MARK: Final = b"\xf5"  # the opcode before each library in a dump of Redis 7.0 and later
 _NAME: Final = re.compile(rb"[A-Za-z0-9_]+")
 
 
@@ -66,7 +66,7 @@ def decode_libraries(text: bytes) -> list[Library]:
 
 
 def find_function(text: bytes, name: bytes) -> Function | None:
-    """The function of this name in any library of the text."""
+    """Find a function by name, ignoring case. ``text`` is the value of the LIBRARIES system key."""
     functions = (each for library in decode_libraries(text) for each in library.functions)
     return next((each for each in functions if each.name.lower() == name.lower()), None)
 
@@ -116,7 +116,7 @@ def library_name(code: bytes) -> bytes:
 
 
 def library_body(code: bytes) -> bytes:
-    """The code without its first line, whose newline stays: so errors name the right lines."""
+    """Return the code without its shebang line. The newline stays, to keep line numbers right."""
     return code[code.index(b"\n") :]
 
 
@@ -126,10 +126,10 @@ def encode_functions(functions: Iterable[Function]) -> bytes:
 
 
 def library_from_report(code: bytes, description: bytes) -> Library:
-    """Build a library from the script worker's report. Raises BadRequestError if it is empty.
+    """Build a library from the script worker's list of its functions.
 
-    A script may have escaped the Lua sandbox there, so this accepts only what a library can
-    register.
+    Raises BadRequestError if the list is empty or invalid. The list is not trusted, because a
+    script may have escaped the Lua sandbox and taken over the worker.
     """
     functions = []
     with suppress(ValueError):
@@ -141,13 +141,14 @@ def library_from_report(code: bytes, description: bytes) -> Library:
     return Library(library_name(code), code, functions)
 
 
-# ---- Scripts that stand alone: their first line may have the flags of a function -----------------
+# ---- EVAL scripts, whose shebang line may have the same flags as a function ----------------------
 
 
 def split_shebang(code: bytes) -> tuple[frozenset[bytes] | None, bytes]:
-    """The flags in a first line such as ``#!lua flags=no-writes``, and the code without that line.
+    """Return the flags of a shebang such as ``#!lua flags=no-writes``, and the code without it.
 
-    Its newline stays, so that errors name the right lines. Raises BadRequestError.
+    The flags are None if there is no shebang. The newline stays in the code, to keep line numbers
+    right. Raises BadRequestError.
     """
     if not code.startswith(b"#!"):
         return None, code

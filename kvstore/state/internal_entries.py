@@ -1,10 +1,18 @@
 """Log entries that the servers propose themselves, without a client.
 
-Ten times a second the primary checks for expired keys, data beyond --max-memory, stepped clocks, a
-level that all members have reached, members without a node number, and a new master to advertise to
-Redis' clients. If there is more to delete than one batch allows, it checks again as soon as that is
-applied, unless clients are active. The log of a new cluster begins with such entries too.
-An idle primary skips the checks until a key is about to expire (``raft/driver/idleness.py``).
+Ten times a second, the primary checks whether an entry is needed for any of these:
+
+- expired keys, or data beyond --max-memory
+- a jump of the members' wall clocks
+- a higher cluster level that all members support
+- members without a node number
+- a new master to advertise to Redis clients
+
+If there is more to delete than fits into one batch, the primary checks again as soon as that batch
+is applied, unless clients are active. An idle primary skips the checks until a key is about to
+expire (``raft/driver/idleness.py``).
+
+The first entries of a new cluster's log are built here too.
 """
 
 from __future__ import annotations
@@ -28,7 +36,8 @@ from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import PeerVersion
 
-PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wait meanwhile
+# The most keys in one PURGE. Applying it takes a few milliseconds, during which all clients wait.
+PURGE_KEYS_MAX: Final = 500
 # A system key: the member id of the advertised master (``kvstore/server_commands/advertised_master.py``).
 ADVERTISED_MASTER: Final = b"announced master"
 
@@ -63,12 +72,13 @@ def due_payloads(
     *,
     keys_max: int = PURGE_KEYS_MAX,
 ) -> Sequence[bytes]:
-    """The entries that are due now. The caller holds the store lock.
+    """Return the payloads of the internal entries that the primary should propose now.
 
-    ``new_master`` is to be advertised. The databases share ``keys_max`` expired keys evenly.
+    If ``new_master`` is given, an entry advertises it to Redis clients. About ``keys_max`` expired
+    keys are purged at most, divided evenly among the databases. The caller holds the store lock.
     """
     if not node.cluster_clock.is_synchronized:
-        return ()  # the clock is synchronized as soon as this node has applied its log
+        return ()  # wait until this node has applied its log, which synchronizes the clock
     now_ms = node.cluster_clock.now_ms()
     payloads = [
         *due_level_entry(node, store),
@@ -92,12 +102,15 @@ def due_payloads(
 
 
 def _split_for_purges(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[tuple[bytes, int]]]:
-    """Split the expired keys into the keys of each PURGE."""
+    """Split the expired keys into groups of at most PURGE_KEYS_MAX, one for each PURGE."""
     return (pairs[at : at + PURGE_KEYS_MAX] for at in range(0, len(pairs), PURGE_KEYS_MAX))
 
 
 def advertise_master_request(store: KeyValueStore, master: MemberId) -> list[bytes]:
-    """The command that advertises ``master``, unless another one is advertised first."""
+    """Build the command that advertises ``master`` to Redis clients.
+
+    It is a compare-and-set, so it has no effect if another master is advertised first.
+    """
     version = store.system_version(ADVERTISED_MASTER)
     return [b"SYSTEM", ADVERTISED_MASTER, b"%d" % version, master.encode()]
 
@@ -122,7 +135,7 @@ def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
 
 
 def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
-    """A CLOCK entry, if the members' wall clocks have moved away from what was agreed."""
+    """Return a CLOCK entry if the wall clocks have drifted from the agreed offset to cluster time."""
     if store.cluster_level.level == 1:
         return []
     offset_ms = node.due_clock_offset_ms(store.cluster_level.clock_offset_ms)
@@ -159,12 +172,13 @@ def due_node_numbers_entry(node: PrimaryNode, store: KeyValueStore) -> list[byte
 def bootstrap_payloads(
     now_ns: int, *, is_restored: bool, databases: int = DATABASES
 ) -> list[bytes]:
-    """The first entries of a cluster that is bootstrapped at this Unix time.
+    """Return the first entries of a cluster that is bootstrapped at Unix time ``now_ns``.
 
-    Its revisions begin at Unix time in microseconds. If the clock is right, no earlier cluster with
-    the same data can have come that far, and JavaScript still holds such numbers exactly.
+    The cluster's revisions start at the Unix time in microseconds. So, if the clock is right, they
+    are higher than those of any earlier cluster with the same data. They are still small enough to
+    be exact in JavaScript.
     """
-    # Timestamp 0 leaves a restored state at the time when it was saved.
+    # With timestamp 0, a restored state's clock stays at the time of the backup.
     timestamp_ms = 0 if is_restored else now_ns // 1_000_000
     level, version, _ = PROGRAM
     payloads = [
@@ -172,7 +186,8 @@ def bootstrap_payloads(
         encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
         encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]
-    # A restored state may know how many databases there are, and then keeps that number.
+    # A restored state may already have a number of databases. This compare-and-set then fails, and
+    # the state keeps its number.
     if databases > DATABASES:
         request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
         payloads.append(encode_payload(timestamp_ms, request))
@@ -180,12 +195,13 @@ def bootstrap_payloads(
 
 
 def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
-    """The entries that prepare a state for keys, before a cluster is bootstrapped from it.
+    """Return the entries that prepare an empty state for loading keys before the bootstrap.
 
-    They leave PEER_AUTH_REQUIRED to the bootstrap, where it has to follow the first users.
+    These are the bootstrap entries, except the one that sets PEER_AUTH_REQUIRED. That one must come
+    after the first ACL users, so it is left to the bootstrap itself.
     """
     level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
     return [level, renew, *others]
 
 
-Node = PrimaryNode  # the released name
+Node = PrimaryNode  # the name in earlier releases

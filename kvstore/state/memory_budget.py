@@ -1,11 +1,13 @@
 """How ``--max-memory`` is divided between the data and a node's caches and buffers.
 
-As in Redis, ``--max-memory`` covers the whole process. The data is counted, and the maximum
-overhead is added. The resident size would be no help: memory freed by deletes stays with the
-process until it is defragmented, so a node that evicted by it would delete everything.
+As in Redis, ``--max-memory`` covers the whole process. A node computes its use by counting the data
+and adding the maximum overhead. It can't use the resident size, because memory that deletes have
+freed stays with the process until it is defragmented. A node that evicted keys by its resident size
+would delete everything.
 
-Buffers that fill only under load get a share of the limit each. Together they fit into the margin
-that the manual allows above the limit (docs/adr/0036).
+Each buffer that fills only under load gets a share of the limit: a ``_SHARE`` of 16 means one
+sixteenth. Together these buffers fit into the margin that the manual allows above the limit
+(docs/adr/0036).
 """
 
 from __future__ import annotations
@@ -24,33 +26,40 @@ from kvstore.settings.config import Mistake
 from kvstore.settings.validation import tiny_memory_warning
 from raft.core.limits import WINDOW_BYTES_MAX
 
-# Python, the server's code, and some tens of connections: measured with 3.11 to 3.13.
+# The memory of Python, the server's code and a few dozen connections, with Python 3.11 to 3.13.
 PROCESS_BYTES: Final = 40 << 20
-# The pages that sqlite keeps of the state file. With so many, a page that one save changes in several
-# places is written once: for a million new keys in random order, the index by key takes 30 MB.
+# The largest size of sqlite's page cache for the state file. It is large enough that a save writes
+# each page only once, even if it changes the page repeatedly. For example, a million new keys in
+# random order touch 30 MB of the index.
 CACHE_BYTES_MAX: Final = 64 << 20
 _CACHE_SHARE: Final = 16
-_CACHES_COUNT: Final = 3  # while the file is compacted: its own, the copy's, and one to sort
-# The recent changes hold values that the data has too, or has had just before.
+# A compaction uses three page caches: for the state file, for its copy, and for sorting.
+_CACHES_COUNT: Final = 3
+# The limit for the change feed's recent changes. Their values are mostly shared with the data.
 RECENT_BYTES_MAX: Final = 32 << 20
 _RECENT_SHARE: Final = 32
-# A limit up to this size is too small for a process, and counts the data alone. Beyond it the data
-# gets an eighth of each further byte, until the overhead is covered: at 158 MiB.
+# A --max-memory up to this size can't cover a whole process, so it limits only the data. Of each
+# byte above this size, the data gets an eighth and the overhead gets the rest. From 158 MiB on, the
+# overhead is fully covered.
 _DATA_ONLY_BYTES_MAX: Final = 82 << 20
 _TRANSITION_SHARE: Final = 8
-_MARGIN_SHARE: Final = 4  # above the limit, for the buffers that fill only under load
-_LOG_SHARE: Final = 64  # a node that is slow to apply keeps UNAPPLIED_FACTOR times as much
-_REQUESTS_SHARE: Final = 64  # a request is in memory several times until it is applied
+_MARGIN_SHARE: Final = 4  # the margin above the limit, for buffers that fill under load
+# The cache of log entries. A node that is slow to apply them keeps UNAPPLIED_FACTOR times as much.
+_LOG_SHARE: Final = 64
+# Requests in flight. The share is small because a request is in memory in several copies.
+_REQUESTS_SHARE: Final = 64
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
-_RESERVE_SHARE: Final = 4  # of a limit so small that the margin is larger than the data
+# Caps the consumers' reserve when the limit is so small that the command margin exceeds the data.
+_RESERVE_SHARE: Final = 4
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
 # The parameters of glibc's mallopt.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-_MMAP_BYTES_MIN: Final = 2 << 20  # above the buffers for reads and batches, which come and go
+# Allocations from this size on use mmap. The short-lived buffers for reads and batches are smaller.
+_MMAP_BYTES_MIN: Final = 2 << 20
 _TRIM_BYTES_MIN: Final = 4 << 20
 
 
@@ -60,7 +69,7 @@ def cache_bytes(memory_bytes_max: int) -> int:
 
 
 def recent_bytes_max(memory_bytes_max: int) -> int:
-    """The size limit of the recent changes that a node keeps for watchers."""
+    """Return the size limit for the recent changes that a node keeps for the change feed."""
     return min(RECENT_BYTES_MAX, memory_bytes_max // _RECENT_SHARE or RECENT_BYTES_MAX)
 
 
@@ -69,7 +78,7 @@ def _buffer_bytes(memory_bytes_max: int, share: int) -> int:
 
 
 def log_cache_bytes(memory_bytes_max: int) -> int:
-    """The size of the newest log entries that stay in memory."""
+    """Return the size limit for the newest log entries, which are cached in memory."""
     return min(WINDOW_BYTES_MAX, _buffer_bytes(memory_bytes_max, _LOG_SHARE))
 
 
@@ -79,17 +88,24 @@ def requests_bytes_max(memory_bytes_max: int) -> int:
 
 
 def save_bytes_max(memory_bytes_max: int) -> int:
-    """The limit for the names of unsaved rows, and again for the old values that a save holds."""
+    """Return the size limit for each of two buffers of a save to disk.
+
+    One holds the names of the unsaved rows. The other holds the old values of rows that change
+    while a save is in progress.
+    """
     return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
 
 
 def kept_replies_bytes_max(memory_bytes_max: int) -> int:
-    """The limit for the replies that batch sessions keep. They count as data, which they must not crowd out."""
+    """Return the size limit for the replies that batch sessions keep.
+
+    These replies count as data, so without a limit they could crowd out the keys.
+    """
     return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
 
 
 def key_access_bytes_max(memory_bytes_max: int) -> int:
-    """The limit for the access times or counts of keys."""
+    """Return the size limit for the LRU and LFU statistics of keys."""
     return _buffer_bytes(memory_bytes_max, _KEY_ACCESS_SHARE)
 
 
@@ -99,7 +115,7 @@ def _overhead_bytes(memory_bytes_max: int) -> int:
 
 
 def data_bytes_max(memory_bytes_max: int) -> int:
-    """What ``--max-memory`` leaves for the data. A higher limit never leaves less."""
+    """Return how much of ``--max-memory`` is left for the data. It never falls as the limit rises."""
     beyond_bytes = max(0, memory_bytes_max - _DATA_ONLY_BYTES_MAX)
     least_bytes = memory_bytes_max - beyond_bytes + beyond_bytes // _TRANSITION_SHARE
     return max(memory_bytes_max - _overhead_bytes(memory_bytes_max), least_bytes)
@@ -111,12 +127,15 @@ def covers_process(memory_bytes_max: int) -> bool:
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:
-    """How far one command, or a batch of them, may take the data and its copies beyond their share."""
+    """Return how far one command or batch, with its temporary copies, may exceed the data limit."""
     return max(memory_bytes_max // _COMMAND_SHARE, _COMMAND_BYTES_MIN)
 
 
 def consumer_reserve_bytes(memory_bytes_max: int) -> int:
-    """How far the consumers of a queue may take the data beyond its share: a part of that margin."""
+    """Return how far a queue's consumers may exceed the data limit while they drain the queue.
+
+    This reserve is a part of ``command_margin_bytes``.
+    """
     return min(memory_bytes_max // _RESERVE_SHARE, command_margin_bytes(memory_bytes_max) // 2)
 
 
@@ -155,7 +174,7 @@ def _mib(size_bytes: int) -> str:
 
 def physical_memory_bytes() -> int:
     """The memory of the machine; 0 if the system does not tell."""
-    with suppress(OSError, ValueError):  # many a Python for macOS does not know the first name
+    with suppress(OSError, ValueError):  # many macOS builds of Python lack SC_PHYS_PAGES
         return max(0, os.sysconf("SC_PHYS_PAGES")) * os.sysconf("SC_PAGESIZE")
     size, its_bytes = ctypes.c_uint64(), ctypes.c_size_t(8)
     with suppress(OSError, AttributeError):
@@ -187,7 +206,10 @@ def use_one_malloc_arena() -> None:
 
 
 def unmap_large_buffers_when_freed() -> None:
-    """Keep large buffers out of the heap. By itself, glibc moves up to 32 MiB there, for speed."""
+    """Make glibc allocate large buffers with mmap, so that freeing them returns the memory.
+
+    By default, glibc raises its mmap threshold up to 32 MiB, for speed.
+    """
     _mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES_MIN)
     _mallopt(_M_TRIM_THRESHOLD, _TRIM_BYTES_MIN)
 
@@ -203,6 +225,6 @@ def _mallopt(parameter: int, value: int) -> None:
 
 
 def release_freed_memory_to_os() -> None:
-    """Give the system the memory that this process has freed. By itself, glibc keeps much of it."""
+    """Return freed heap memory to the operating system. By default, glibc keeps much of it."""
     with suppress(OSError, AttributeError):  # other C libraries have no such call
         _libc().malloc_trim(0)

@@ -1,8 +1,9 @@
 """The replicated state of a migration of all keys to another store.
 
-A system key records its progress. First writes are paused, until a deadline. Then either they
-resume, or the keys are elsewhere from now on. ``KeyValueStore`` checks it for each entry. So it
-takes effect on every node at the same log index, whichever node leads.
+A system key records the progress. First, writes are paused until a deadline. Then either the writes
+resume, or the key records that the other store has the data from now on. ``KeyValueStore`` checks
+this state for each entry, so it takes effect at the same log index on every node, even if the
+leader changes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ MIGRATION_KEY: Final = b"handover"  # the name of the system key
 
 
 class WritesPausedError(StaleAdmissionError):
-    """Writes are paused for a migration. Not executed; clients see it only if the pause lasts."""
+    """A write was not executed because of a migration. Clients see this only if the pause is long."""
 
     def __init__(self) -> None:
         super().__init__("writes stop for a moment, while all keys move to another store")
@@ -27,8 +28,9 @@ class WritesPausedError(StaleAdmissionError):
 class MigrationState(NamedTuple):
     """The decoded system key: either a write pause, or the shards that now have the keys."""
 
-    ends_ms: int = 0  # in cluster time: until then there are no writes. 0: the keys are elsewhere
-    shards: Sequence[Shard] = ()  # that have the keys
+    # The cluster time at which the write pause ends. 0 means that the migration is complete.
+    ends_ms: int = 0
+    shards: Sequence[Shard] = ()  # the other store's shards, once the migration is complete
 
     @classmethod
     def decode(cls, text: bytes | None) -> MigrationState | None:
@@ -45,7 +47,7 @@ class MigrationState(NamedTuple):
 
     @property
     def is_done(self) -> bool:
-        """Whether the keys are elsewhere."""
+        """Whether the migration is complete, so that the other store has the keys."""
         return not self.ends_ms
 
     @property

@@ -3,8 +3,8 @@
 A system key holds all numbers. The primary assigns one to each member that has none yet
 (``kvstore/state/internal_entries.py``). ``kvstore/peers/client_ids.py`` builds ids from them.
 
-Rule: a member keeps its number after it has left, until all others are taken too. By then its last
-clients are long gone, even if it ran on for a while without learning of its removal.
+Rule: the number of a removed member is reused only when all other numbers are taken. By then that
+member's last clients are long gone, even if it kept running for a while after its removal.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raft.util.json_input import parse_json
 NODE_NUMBERS_MAX: Final = 256
 
 
-@lru_cache(maxsize=1)  # each new connection asks
+@lru_cache(maxsize=1)  # cached because every new connection needs the numbers
 def decode_node_numbers(text: bytes | None) -> Mapping[MemberId, int]:
     """The node numbers by member, with former members first."""
     numbers: Mapping[MemberId, int] = parse_json(text or b"{}")
@@ -38,7 +38,7 @@ def assign_node_numbers(
     newcomers = sorted(members - numbers.keys())
     if not newcomers:
         return numbers
-    # Who left before an earlier call stays in front of those that have left since.
+    # Move former members to the front. The sort is stable, so the one that left first stays first.
     changed = dict(sorted(numbers.items(), key=lambda each: each[0] in members))
     for newcomer in newcomers:
         number = len(changed)

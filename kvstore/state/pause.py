@@ -1,8 +1,8 @@
 """The replicated state of CLIENT PAUSE.
 
-A system key holds the pause, so it lasts through restarts, snapshot installs and failovers. The store
-refuses a client's write whose entry has a timestamp before its end. ``kvstore/service/client_pause.py``
-makes the clients wait.
+A system key holds the pause, so it lasts through restarts, snapshot installs and failovers. The
+store refuses a client's write if the entry's timestamp is before the end of the pause.
+``kvstore/service/client_pause.py`` makes the clients wait.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ PAUSE_KEY: Final = b"client pause"  # the name of the system key
 
 
 class Pause(NamedTuple):
-    """The decoded system key. A pause that has ended stays in it."""
+    """A CLIENT PAUSE, decoded from its system key. The key is not deleted when the pause ends."""
 
     ends_ms: int = 0  # in cluster time
     only_writes: bool = True
-    origin: str = ""  # who has set its end, for operators; "" below PAUSE_ORIGIN_LEVEL
+    # Tells operators which client set the end time. Empty below PAUSE_ORIGIN_LEVEL.
+    origin: str = ""
 
     @classmethod
     def decode(cls, text: bytes | None) -> Pause:
@@ -33,7 +34,7 @@ class Pause(NamedTuple):
     def extended(
         self, now_ms: int, duration_ms: int, *, only_writes: bool, origin: str = ""
     ) -> Pause:
-        """The pause after another CLIENT PAUSE. As in Redis, the later end and the stricter mode win."""
+        """Combine this pause with a new one. As in Redis, the later end and the stricter mode win."""
         added = Pause(now_ms + duration_ms, only_writes, origin)
         if self.ends_ms <= now_ms:
             return added

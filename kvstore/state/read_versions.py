@@ -1,6 +1,7 @@
-"""The versions of a read's keys, by which a resumed batch knows that it may read again.
+"""A digest of the versions of the keys that a read used.
 
-Pure. Callers hold the store lock.
+If a read's reply was too large for its batch session to keep, a retry may repeat the read as long
+as this digest is unchanged. This module does no I/O. Callers hold the store lock.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.replies import Argv
 
-# They read keys that they do not name, or a consumer group, whose changes are no new version.
+# Key versions don't cover these reads. SORT can read keys that it does not name. The others read
+# consumer groups, whose changes don't change the key's version.
 _BEYOND_VERSIONS: Final = frozenset(("SORT", "SORT_RO", "XINFO", "XPENDING"))
 
 
@@ -22,12 +24,13 @@ def versions_digest(context: ExecutionContext, keys: Keyspace, argv: Argv) -> by
     spec = SPECS_BY_NAME.get(argv[0].upper())
     if spec is None or "read" not in spec.flags or spec.name in _BEYOND_VERSIONS:
         return None
-    # Only this node may be asking, so it must not delete an expired key.
+    # Hide expired keys instead of deleting them, because other nodes may not make this call.
     if_expired, context.if_expired = context.if_expired, "hide"
     try:
         versions = [keys.get(key) is not None and keys.version(key) for key in keys_of(spec, argv)]
     finally:
         context.if_expired = if_expired
-    # The keys of one transaction have one version, whichever database they are swapped into.
+    # Include the count of SWAPDBs. One transaction can give keys of the same name in two databases
+    # the same version, so the versions alone would not reveal a swap.
     text = repr((versions, context.swap_count))
     return blake2b(text.encode(), digest_size=16).digest() if versions else None

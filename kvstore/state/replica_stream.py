@@ -1,12 +1,16 @@
 """The replication stream and backlog for Redis replicas.
 
 Rule 1: the stream is derived from the log alone. So all nodes have the same bytes at the same
-offsets, and a replica can resume at any of them.
-Rule 2: its offset is saved with the state, so that a restarted node continues counting correctly.
-The last bytes are saved too, for replicas that were slightly behind.
-Rule 3: at each heartbeat the nodes compare their streams. One that differs must not be served.
+offsets, and a replica can resume at any node.
 
-``kvstore/feeds/psync/stream_writer.py`` writes it. Threads that serve replicas read it.
+Rule 2: the stream's offset is saved with the state, so that a restarted node continues counting
+correctly. The last bytes are saved too, for replicas that were slightly behind.
+
+Rule 3: at each heartbeat (a PING in the stream), every node compares its stream's checksum with the
+proposer's. A stream that differs must not be served.
+
+``kvstore/feeds/psync/stream_writer.py`` writes the stream, and the threads that serve replicas read
+it.
 """
 
 from __future__ import annotations
@@ -17,17 +21,18 @@ from bisect import bisect_right
 from typing import Final, NamedTuple
 from zlib import crc32
 
-# The system key that says whether there is a stream: its id and, from the first heartbeat on, the
-# offset and checksum at the previous one.
+# This system key exists while there is a stream. It holds the stream's id. Each heartbeat updates
+# it with the offset and checksum that the stream had at the previous heartbeat.
 REPLICA_STREAM: Final = b"replica stream"
 
 PING: Final = b"*1\r\n$4\r\nPING\r\n"
 BLOCK_BYTES: Final = 64 * 1024
-# The backlog for replicas that reconnect, and the limit for attached ones. The second is Redis'.
+# The size of the backlog for replicas that reconnect, and how far an attached replica may fall
+# behind. The second number is Redis' default output buffer limit for replicas.
 BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 SAVED_BYTES_MAX: Final = 1024 * 1024
-# With a small --max-memory, this share of it at most.
+# These two limits are also capped at 1/16 and 1/4 of --max-memory.
 _BACKLOG_SHARE: Final = 16
 _PENDING_SHARE: Final = 4
 
@@ -44,7 +49,7 @@ class SavedStream(NamedTuple):
 
     stream_id: bytes
     end: StreamOffsetChecksum
-    beat: StreamOffsetChecksum  # just before the last heartbeat
+    beat: StreamOffsetChecksum  # the position just before the last heartbeat
     tail: bytes  # the last bytes
 
 
@@ -53,10 +58,11 @@ class ReplicaStream:
 
     def __init__(self, stream_id: bytes) -> None:
         self.id = stream_id
-        self.is_invalid = False  # another node's stream has other bytes, or nobody could write it
-        self.backlog_bytes_max = BACKLOG_BYTES_MAX  # if no replica is behind
+        # Set if this stream differs from another node's, or if a write could not be added to it.
+        self.is_invalid = False
+        self.backlog_bytes_max = BACKLOG_BYTES_MAX  # more is kept while a replica is behind
         self._pending_bytes_max = PENDING_BYTES_MAX
-        # Guards all that follows. Held for work in memory only.
+        # Guards the fields below. It is never held during I/O.
         self._lock = threading.Lock()
         self._end = self._beat = StreamOffsetChecksum()
         # The closed blocks, the offset of each, and the data of the block that is still open.
@@ -97,19 +103,22 @@ class ReplicaStream:
 
     @property
     def backlog_bytes(self) -> int:
-        """The size of the backlog: a replica that lacks no more than this can resume."""
+        """The size of the backlog. A replica that is at most this far behind can resume."""
         with self._lock:
             return self._end.offset - self._backlog_start_offset
 
     @property
     def mark_before_last_heartbeat(self) -> StreamOffsetChecksum:
-        """The mark just before the last heartbeat. A new object for each heartbeat."""
+        """The offset and checksum just before the last heartbeat.
+
+        Each heartbeat makes a new object, so callers can detect a heartbeat by identity.
+        """
         return self._beat
 
     # ---- The thread that applies entries ----
 
     def append(self, data: bytes) -> None:
-        """Add whole commands."""
+        """Append ``data``, which must consist of complete commands."""
         with self._lock:
             offset, checksum = self._end
             self._end = StreamOffsetChecksum(offset + len(data), crc32(data, checksum))
@@ -118,7 +127,11 @@ class ReplicaStream:
                 self._close_block()
 
     def append_heartbeat(self, mark: StreamOffsetChecksum | None) -> None:
-        """Append a PING. ``mark`` is the proposing node's mark of the last one, to compare with."""
+        """Append a PING, and check this stream against the stream of the node that proposed it.
+
+        ``mark`` is that node's offset and checksum at the previous heartbeat. If this node's
+        differ, the stream becomes invalid.
+        """
         self.is_invalid |= mark is not None and mark != self._beat
         self._beat = self._end
         self.append(PING)
@@ -151,7 +164,7 @@ class ReplicaStream:
             return self._backlog_start_offset <= offset <= self._end.offset
 
     def read(self, offset: int, bytes_max: int) -> bytes | None:
-        """Read from ``offset``; b"" at the end, None if that has left the backlog."""
+        """Read from ``offset``. Returns b"" at the end, and None if the backlog lacks that offset."""
         with self._lock:
             if not self._backlog_start_offset <= offset <= self._end.offset:
                 return None
@@ -167,7 +180,7 @@ class ReplicaStream:
         if offset < self._open_start:
             at = bisect_right(self._starts, offset) - 1
             begin = offset - self._starts[at]
-            parts.append(self._blocks[at][begin : begin + bytes_max])  # a value may be long
+            parts.append(self._blocks[at][begin : begin + bytes_max])  # a block can be large
             size_bytes = len(parts[0])
             for block in self._blocks[at + 1 :]:
                 if size_bytes >= bytes_max:
@@ -181,10 +194,15 @@ class ReplicaStream:
 
 
 def updated_stream(stream: ReplicaStream | None, text: bytes) -> ReplicaStream | None:
-    """The stream after its system key was set to ``text``: begun, ended, or with a heartbeat."""
+    """Return the stream after its system key was set to ``text``.
+
+    An empty text ends the stream, and an id alone begins a new one. An id with an offset and a
+    checksum is a heartbeat. A node that has no stream ignores heartbeats, because it does not know
+    the current offset.
+    """
     stream_id, *mark = text.split() or [b""]
     if mark and stream is not None:
         stream.append_heartbeat(StreamOffsetChecksum(*map(int, mark)))
-    elif not mark:  # a heartbeat begins none: this node does not know the offset
+    elif not mark:
         return ReplicaStream(stream_id) if stream_id else None
     return stream

@@ -2,21 +2,28 @@
 
 A client opens a session and gives each write a *serial*: 1, 2, 3... After a lost connection it
 resends the write under the same serial, to whichever node leads by then. So the log may hold a
-write twice. The second is not executed: it gets the cached answer of the first.
+write twice. The second copy is not executed, and gets the cached reply (*answer*) of the first.
 
-Rule 1: the sessions are part of the replicated state. They depend only on the log: its order, and
-its timestamps. No node's clock is involved.
-Rule 2: an answer is kept until the client says that it has it. Each write names the first serial
-whose answer is still missing (``first_unanswered``), and every serial before that is refused.
+Rule 1: the sessions are part of the replicated state. They depend only on the log's order and
+timestamps. No node's clock is involved.
+
+Rule 2: an answer is kept until the client confirms that it has received it. Each write names the
+first serial whose answer the client still lacks (``first_unanswered``), and every serial before
+that is refused.
+
 Rule 3: a duplicate write changes nothing.
-Rule 4: an unknown session is an error. If it were reopened, its old writes could be executed again.
-Rule 5: everything is bounded: sessions, their bytes, and the answers that each may leave unread.
-Rule 6: the id of a session is random, and another command under a used serial is an error. With ids
-that are unique in one cluster or one process only, two clients could become one: after a restore,
-or after a fork.
 
-Source: thesis 6.3. ``kvstore/state/store.py`` calls this while it applies an entry, under the store
-lock.
+Rule 4: an unknown session is an error. If it were reopened, its old writes could be executed again.
+
+Rule 5: there are limits on the number of sessions, on their total size, and on the unconfirmed
+answers of each session.
+
+Rule 6: session ids are random, and using a serial again for a different command is an error. If ids
+were unique only within one cluster or process, two clients could end up in the same session after a
+restore or a fork.
+
+Source: thesis 6.3. ``kvstore/state/store.py`` calls this module while it applies an entry, under
+the store lock.
 """
 
 from __future__ import annotations
@@ -54,27 +61,30 @@ SESSION_TTL_MS: Final = 3_600_000
 # Over either limit, the least recently used session is closed.
 SESSIONS_MAX: Final = 10_000
 SESSIONS_BYTES_MAX: Final = 64 * 1024 * 1024
-# In one session: how far a serial may be ahead of the first unanswered one, and how many bytes of
-# answers are kept, with everything that goes with them.
+# Limits for one session: how far a serial may be ahead of the first unanswered one, and the total
+# size of the cached answers, including their overhead.
 SERIALS_MAX: Final = 4096
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
-# The memory that they take beside the bytes of answers. Calibrated against the resident memory.
+# The memory that a session and an answer use in addition to the answer's bytes. These numbers are
+# calibrated against the resident memory.
 SESSION_OVERHEAD_BYTES: Final = 440
 REPLY_OVERHEAD_BYTES: Final = 90
 
 _NEVER_MS: Final = 2**63
-# An answer is kept as one byte string: session, serial, the first unanswered serial from then on,
-# log position and timestamp of the write; from level 4 on also its revision and the digest of the
-# command; then the reply in RESP3, or nothing if it is too large to keep. The CRC of these bytes is
-# the answer's share of the state hash. It detects bugs and bad disks in a quarter of the time of a
-# cryptographic hash, and every write in a session needs one.
+# An answer is kept as one byte string. It begins with the session id, the serial, the session's new
+# first_unanswered, and the write's log position and timestamp. From level 4 on, the write's
+# revision and a digest of the command follow. Last comes the reply in RESP3, unless it is too large
+# to keep.
+#
+# The CRC of these bytes is added to the state hash. Every write in a session needs this hash, and a
+# CRC detects bugs and bad disks in a quarter of the time of a cryptographic hash.
 _REPLY_HEADER = struct.Struct(">QQQQQ")
 _REVISION_AND_DIGEST = struct.Struct(">QI")
 _pack_reply = _REPLY_HEADER.pack
 _pack_revision_and_digest = _REVISION_AND_DIGEST.pack
 _pack_session = struct.Struct(">QQ").pack
-# A session as a row: the timestamp of the entry that opened it, from level 4 on also its log
-# position, and then the answers in order, each after its length.
+# A saved session begins with the timestamp of the entry that opened it. From level 4 on, the log
+# position of the opening follows. Then come the answers in order, each preceded by its length.
 _OPENED = struct.Struct(">Q")
 _OPENED_AT = struct.Struct(">QQ")
 _LENGTH = struct.Struct(">I")
@@ -83,8 +93,8 @@ _LENGTH = struct.Struct(">I")
 class ClientSession:
     """One client's session: the cached answers to its executed writes.
 
-    Invariant: the last of ``answers`` has set ``used_ms`` and ``first_unanswered``. No answer
-    belongs to a serial before ``first_unanswered``.
+    Invariants: ``used_ms`` and ``first_unanswered`` equal the values stored in the newest answer,
+    and no answer has a serial below ``first_unanswered``.
     """
 
     __slots__ = (
@@ -97,24 +107,25 @@ class ClientSession:
         self, session_id: int, opened_position: int, opened_ms: int, *, keeps_digests: bool
     ) -> None:
         self.id = session_id
-        # Not at level 1: there the id is the log position at which the session was opened.
+        # Whether answers include a revision and a digest of their command. This is False at cluster
+        # level 1, where the session id is the log position at which the session was opened.
         self.keeps_digests = keeps_digests
         self.hash = crc32(_pack_session(session_id, opened_ms))
-        self.opened_position = opened_position  # in the log: it grows with each command
+        self.opened_position = opened_position  # the log position of the SESSION OPEN
         self.opened_ms = opened_ms
         self.used_ms = opened_ms  # timestamp of the last answer
         self.first_unanswered = 1
-        self.last_serial = 0  # the highest one that was done
+        self.last_serial = 0  # the highest serial that was executed
         self.answers: dict[int, bytes] = {}  # by serial, in the order of the log
-        # Sums over the answers.
+        # The total size of the answers, and the sum of their CRCs.
         self.answers_bytes = 0
         self.answers_hash = 0
 
     @classmethod
     def from_row(cls, session_id: int, data: bytes, *, keeps_digests: bool) -> ClientSession:
-        """The session that ``to_row`` turned into ``data``.
+        """Deserialize a session from the output of ``to_row``.
 
-        Raises ValueError or struct.error for other bytes.
+        Raises ValueError or struct.error if the data is malformed.
         """
         if keeps_digests:
             opened_ms, opened_position = _OPENED_AT.unpack_from(data)
@@ -162,7 +173,7 @@ class ClientSession:
             self.last_serial = serial
 
     def drop_replies_before(self, first_unanswered: int) -> None:
-        """Drop the answers to all serials before this one: the client has them."""
+        """Drop the answers to serials below ``first_unanswered``, which the client has received."""
         assert first_unanswered <= self.last_serial < self.first_unanswered + SERIALS_MAX
         for serial in range(self.first_unanswered, first_unanswered):
             answer = self.answers.pop(serial, None)
@@ -174,10 +185,11 @@ class ClientSession:
     def cached_reply(
         self, serial: int, first_unanswered: int, digest: int
     ) -> DeduplicatedReply | None:
-        """The answer to ``serial`` if it was done before, else None.
+        """Return the cached answer if ``serial`` was executed before, and None if it is new.
 
-        Raises AnswerForgottenError or SerialReusedError, or BusyError if it may be sent again
-        later.
+        Raises AnswerForgottenError if the answer is no longer kept, and SerialReusedError if the
+        serial was used for another command. Raises BusyError if too many serials are unanswered;
+        the write may then be sent again later.
         """
         answer = self.answers.get(serial)
         if answer is not None:
@@ -209,9 +221,10 @@ class ClientSession:
 
 
 def _as_resp2_lists(reply: Reply) -> Reply:
-    """Convert pairs and maps to RESP2's lists, so that a reply cached in RESP3 decodes as those.
+    """Convert pairs and maps in a reply to the lists that RESP2 uses for them.
 
-    The client library speaks RESP2, where pairs are one flat list, and a reply by key is a list of
+    Replies are cached in RESP3, but the client library speaks RESP2, and must get the same shape
+    from the cache. In RESP2, pairs are one flat list, and a reply by key (as of XREAD) is a list of
     pairs.
     """
     if isinstance(reply, Pairs):
@@ -225,14 +238,18 @@ class ClientSessions:
     """The session table, in order of last use."""
 
     def __init__(self) -> None:
-        self.keep_digests = False  # from level 4 on; changes only while there are no sessions
-        self.keep_long_lists = True  # up to level 5, when only transactions answered with lists
+        # Whether answers include a digest of their command. True from cluster level 4 on. It
+        # changes only while there are no sessions.
+        self.keep_digests = False
+        # Whether list replies are cached whatever their size. Clusters below level 6 do that,
+        # because only transactions have list replies there.
+        self.keep_long_lists = True
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self.dirty: DirtyTracker[int] = DirtyTracker(Table.SESSION)
         self._sessions: OrderedDict[int, ClientSession] = OrderedDict()
-        # They have their own hash and limits, but their rows are saved with these.
+        # Batch sessions have their own hash and limits, but are saved in the same table.
         self.batches = BatchSessions(self.dirty)
 
     def __len__(self) -> int:
@@ -264,12 +281,12 @@ class ClientSessions:
         self.memory_bytes -= SESSION_OVERHEAD_BYTES + session.answers_bytes
 
     def close_all(self) -> None:
-        """Forget all sessions: their ids mean nothing in this cluster, or nothing any more."""
+        """Close all sessions, because their ids are no longer valid in this cluster."""
         for session_id in list(self._sessions):
             self.close(session_id)
 
     def expire(self, now_ms: int) -> None:
-        """Close the sessions that were not used for SESSION_TTL_MS, if ``expires_ms`` has come."""
+        """Close the sessions that were not used for SESSION_TTL_MS, and update ``expires_ms``."""
         while self._sessions:
             oldest = self._oldest()
             self.expires_ms = oldest.used_ms + SESSION_TTL_MS
@@ -279,9 +296,11 @@ class ClientSessions:
         self.expires_ms = _NEVER_MS
 
     def cached_reply(self, session_tag: SessionTag, argv: Argv) -> DeduplicatedReply | None:
-        """The cached answer if this write is a duplicate; None: execute it, then ``cache_reply``.
+        """Return the cached answer if this write is a duplicate.
 
-        Raises NoSessionError, AnswerForgottenError, SerialReusedError or BusyError: do not do it.
+        If the result is None, the caller executes the write and then calls ``cache_reply``. Raises
+        NoSessionError, AnswerForgottenError, SerialReusedError or BusyError if the write must not
+        be executed.
         """
         session_id, serial, first_unanswered = session_tag
         session = self._find(session_id)
@@ -336,7 +355,8 @@ class ClientSessions:
         return session
 
     def _evict_oldest(self) -> None:
-        # The session in use is the last one. Alone it is far below the limits, so it stays.
+        # The session in use is the newest. It is never evicted, because one session alone is far
+        # below the limits.
         while len(self._sessions) > SESSIONS_MAX or self.memory_bytes > SESSIONS_BYTES_MAX:
             self.close(self._oldest().id)
 
@@ -346,7 +366,7 @@ class ClientSessions:
     # ---- To the disk and back ----
 
     def row(self, session_id: int) -> SessionRow | None:
-        """The row of a session for the disk; None if there is no such session."""
+        """Return the row to save for a session, or None if there is no such session."""
         if session_id >= FLOOR_ROW:
             return self.batches.row(session_id)
         session = self._sessions.get(session_id)
@@ -362,7 +382,7 @@ class ClientSessions:
             self.dirty.count_dirty(SESSION_OVERHEAD_BYTES + session.answers_bytes)
 
     def begin_flush(self) -> TableFlush[int]:
-        """See ``kvstore/data/engine/dirty_rows.py``."""
+        """Begin to save the changed sessions. See ``kvstore/data/engine/dirty_rows.py``."""
         return self.dirty.begin_flush(self.row, self.rows_bytes)
 
     def load(self, rows: Iterable[SessionRow]) -> None:

@@ -2,8 +2,9 @@
 
     SYSTEM name version text     compare-and-set a system key by its version; "" deletes it
 
-They are replicated, hashed and saved like any key. A key whose value has a module of its own is
-named there, as in ``kvstore/state/pause.py``. The caller holds the store lock, except where noted.
+System keys are replicated, hashed and saved like any key. Most of their names are defined here. A
+few are defined in the module that encodes their value, such as ``kvstore/state/pause.py``. The
+caller holds the store lock, except where noted.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from kvstore.data.engine.value_types import Value
 USER: Final = b"user "
 # The prefix of a user's line in a file, as it was last applied (``kvstore/access/file_users.py``).
 FILE_USER: Final = b"file user "
-# Set if commands changed users before PASSWORD_SOURCES_LEVEL, to the ``default`` that they left
-# (``kvstore/access/copied_passwords.py``).
+# The rules that the ``default`` user had when the cluster reached PASSWORD_SOURCES_LEVEL. It is set
+# only if commands had changed users before then (``kvstore/access/copied_passwords.py``).
 OLD_DEFAULT_USER: Final = b"old default user"
-# Its version is the ACL revision, from ACL_REVISION_LEVEL on.
+# From ACL_REVISION_LEVEL on, this key is rewritten whenever a user changes. So its version is the
+# ACL revision.
 ACL_REVISION: Final = b"acl revision"
 # Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
 PEER_AUTH_REQUIRED: Final = b"proofs needed"
@@ -35,13 +37,14 @@ LIBRARIES: Final = b"libraries"
 SCRIPT: Final = b"script "
 # Changes with each SCRIPT FLUSH.
 SCRIPTS_FLUSHED: Final = b"scripts flushed"
-# Set once clients have watched keys: from then on all nodes keep the recent changes.
+# Set once a client has used the change feed. From then on, all nodes keep the recent changes.
 CHANGES_KEPT: Final = b"changes kept"
 # The number of databases, if more than DATABASES. It never decreases.
 DATABASE_COUNT: Final = b"databases"
 # The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
 NODE_NUMBERS: Final = b"client places"
-# What CONFIG SET has set for all nodes (``kvstore/server_commands/replicated_config.py``).
+# The settings that CONFIG SET has changed for all nodes
+# (``kvstore/server_commands/replicated_config.py``).
 SETTINGS: Final = b"settings"
 # The prefix of a script request that waits for the primary (``forwarded_script_entries.py``).
 SCRIPT_REQUEST: Final = b"job "
@@ -57,10 +60,11 @@ class SystemKeyspace(Keyspace):
     ) -> None:
         super().__init__(context, SYSTEM_TABLE, databases, blocks)
         self.dirty.table_number = SYSTEM_TABLE
-        # Each key's version and value, for readers without the store lock. The table takes two
-        # lookups for a long value, and a write could come between them.
+        # A copy of each key's version and value, for readers without the store lock. Reading a long
+        # value from the keyspace takes two lookups, and a write could come between them.
         self._current: dict[bytes, tuple[int, Value | None]] = {}
-        self.script_sizes: dict[bytes, int] = {}  # of each loaded script by SHA-1, the oldest first
+        # The size of each loaded script, by its SHA-1, with the oldest script first.
+        self.script_sizes: dict[bytes, int] = {}
 
     # ---- Any thread, without the store lock ------------------------------------------------------
 
@@ -77,11 +81,11 @@ class SystemKeyspace(Keyspace):
     # ---- Caller holds the store lock -------------------------------------------------------------
 
     def suffixes(self, prefix: bytes) -> list[bytes]:
-        """The rest of the name of each key that starts with ``prefix``."""
+        """Return the names of the keys that start with ``prefix``, with the prefix removed."""
         return [name.removeprefix(prefix) for name in self if name.startswith(prefix)]
 
     def compare_and_set(self, name: bytes, version: int, text: bytes) -> bool:
-        """Set a key, or delete it if ``text`` is empty. False if it has another version."""
+        """Set a key and return True, if it has this version. An empty ``text`` deletes the key."""
         if self.version_of(name) != version:
             return False
         if text:
@@ -95,7 +99,8 @@ class SystemKeyspace(Keyspace):
     def set_keeping_revision(self, name: bytes, text: bytes) -> None:
         """Set a key, or delete it if ``text`` is empty, without advancing the revision.
 
-        A script that runs meanwhile has seen all keys as they still are, so it must not conflict.
+        A new revision would force any running script to start again. That is not needed, because no
+        key that a script can read has changed.
         """
         revision = self.context.revision
         if text:
@@ -133,4 +138,4 @@ class SystemKeyspace(Keyspace):
             self._index_script(sha, self.text_of(SCRIPT + sha) or b"")
 
     def notify(self, event: str, key: bytes) -> None:
-        """Do nothing."""
+        """Do nothing, because system keys emit no keyspace events."""

@@ -4,13 +4,14 @@ A transaction is a single command in the log, which makes it atomic:
 
     EXEC read_version  count (database key version)*  (argc command)*
 
-The read version identifies the state from which the commands were computed; "" matches any state.
-The count is the number of watched keys, which must still have these versions (0: no such key). Each
-queued command follows its argument count, with its envelope encoded as arguments
-(``kvstore/state/entry_payload.py``). It may itself be an EXEC: that is how the writes of several
-scripts are combined.
+The read version identifies the state from which scripts computed the commands; "" matches any
+state. The count is the number of watched keys, which must still have the given versions (0 means
+that the key must not exist). Each queued command is preceded by its argument count, and has its
+envelope encoded as arguments (``kvstore/state/entry_payload.py``). A queued command may itself be
+an EXEC, which is how the writes of several scripts are combined.
 
-No I/O. ``kvstore/execution/multi.py`` proposes an EXEC, and ``kvstore/state/store.py`` executes it.
+This module does no I/O. ``kvstore/execution/multi.py`` proposes an EXEC, and
+``kvstore/state/store.py`` executes it.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ from raft.core.entries import DATA_BYTES_MAX
 WATCHED_BYTES_MAX: Final = 4 << 20
 COMMANDS_BYTES_MAX: Final = DATA_BYTES_MAX - 2 * WATCHED_BYTES_MAX
 
-_ARGCS: Final = {b"%d" % argc: argc for argc in range(100)}  # five times as fast as ``int``
+# Looking up an argument count here is five times as fast as parsing it with ``int``.
+_ARGCS: Final = {b"%d" % argc: argc for argc in range(100)}
 
 # The version of each watched key by its database and name; 0: there was no such key.
 Watched = Mapping[tuple[int, bytes], int]
@@ -76,8 +78,8 @@ class CommandQueue:
         # An error stands for a command with invalid arguments: EXEC returns it as that command's
         # reply.
         self.commands: list[QueuedCommand | KVError] = []
-        self.is_aborted = False  # a command was refused
-        self._database = database  # selected for the next command
+        self.is_aborted = False  # set if a command could not be queued
+        self._database = database  # the database in which the next queued command will run
         self._check = check
         self.size_bytes = 0
 
@@ -101,7 +103,8 @@ class CommandQueue:
         if command.name == "SELECT":
             try:
                 self._database = self._check(parse_database(argv[1]))
-            except BadRequestError as error:  # by EXEC there may be more databases
+            # check now: the number of databases may grow before EXEC
+            except BadRequestError as error:
                 self.commands.append(without_traceback(error))
                 return
         envelope = NO_ENVELOPE
@@ -110,7 +113,7 @@ class CommandQueue:
         self.commands.append(QueuedCommand(command, envelope, argv))
 
     def store_commands(self) -> list[QueuedCommand]:
-        """The commands that the store executes atomically. The rest concern the connection."""
+        """Return the queued commands that the store executes. The others act on the connection."""
         return [
             each
             for each in self.commands
@@ -122,19 +125,20 @@ class ReadVersion(NamedTuple):
     """The version of the state that a script read. Its writes are valid only on that state."""
 
     revision: int
-    now_ms: int  # the time counts too: a key may expire between two entries that change nothing
+    # The time is part of the version, because a key can expire while the revision stays the same.
+    now_ms: int
 
 
 class LoggedExec(NamedTuple):
     """A decoded EXEC from the log."""
 
-    read_version: ReadVersion | None  # that the state must have; None: any
+    read_version: ReadVersion | None  # the version that the state must have; None if any will do
     watched: Sequence[tuple[int, bytes, int]]  # database, key, version
     commands: Sequence[Write]
 
 
 class _EncodedExec(list[bytes]):
-    """An EXEC that keeps the commands from which this node has encoded it, as they were parsed."""
+    """An EXEC that was encoded on this node. It keeps its commands, so they need no decoding."""
 
     __slots__ = ("commands",)
     commands: Sequence[Write]
@@ -146,7 +150,7 @@ def queued_command_size_bound(argv: Argv) -> int:
 
 
 def queued_commands_size_bound(commands: Sequence[Argv]) -> int:
-    """The sum of ``queued_command_size_bound``, without a call for each command."""
+    """Return the sum of ``queued_command_size_bound`` for these commands, computed faster."""
     args = [*chain.from_iterable(commands)]
     return 32 * len(commands) + 4 * len(args) + sum(map(len, args))
 
@@ -179,7 +183,8 @@ def decode_exec(argv: Argv) -> LoggedExec:
     if argv[2] != b"0":
         at += 3 * int(argv[2])
         watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
-    # A command that still has a prefix must be split, as it is at the other nodes.
+    # Reuse the commands that this node encoded, unless one still begins with an envelope prefix.
+    # Other nodes split that prefix off when they decode, so this node must do the same.
     if type(argv) is _EncodedExec and ENVELOPE_PREFIXES.isdisjoint(
         [command[0].upper() for _, command in argv.commands]
     ):

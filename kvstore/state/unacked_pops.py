@@ -1,18 +1,22 @@
 """Unacknowledged pops: how the log and the state record elements in flight to blocked clients.
 
+A *delivery* is a blocking pop whose client has not yet confirmed that it got the element. The state
+keeps an *undo record* for each delivery, so that the element can be put back if the client is lost.
+
     DELIVER name command...      run a blocking command, and record how to undo it
-    DELIVERED name...            the clients have received it: drop the undo record
+    DELIVERED name...            the clients have received these elements: drop the undo records
     UNREAD name undo...          only from nodes up to 0.8.0: record an acknowledged pop again
     REQUEUE name                 undo the pop, unless it was already undone or acknowledged
-    ONCE ACK session batch       like DELIVERED, from the client of a batch session itself
-    ONCE NACK session batch      that client's caller did not get it: undo the pop, even after its ACK
+    ONCE ACK session batch       like DELIVERED, but sent by the client of a batch session
+    ONCE NACK session batch      the client could not pass the element on to the application:
+                                 undo the pop, even if it was acknowledged
     UNACK session batch attempt pop-batch undo...
-                                 that client left before the reply to its ACK: undo the pop after
-                                 all, unless the client has resumed elsewhere
+                                 the client disconnected before it got the reply to its ACK: undo
+                                 the pop, unless the client has retried at another node
 
-A name starts with the member and process to which the client is connected. If they are gone, the
-primary requeues their deliveries. ``kvstore/feeds/blocking/pop_acks.py`` proposes these commands,
-and ``UnackedPopTable`` applies them, under the store lock.
+A delivery's name starts with the member and the process to which the client is connected. If that
+process is gone, the primary requeues its deliveries. ``kvstore/feeds/blocking/pop_acks.py``
+proposes these commands, and ``UnackedPopTable`` applies them, under the store lock.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
 
 
 def batch_suffix(session: int, batch: int) -> bytes:
-    """The end of a delivery's name if its pop belongs to this batch of a batch session."""
+    """Return the suffix that ties a delivery's name to one batch of a batch session."""
     return b":%d:%d" % (session, batch)
 
 
@@ -77,7 +81,7 @@ def decode_pop_undo_record(text: bytes) -> tuple[int, Argv]:
 
 
 class _Store(Protocol):
-    """What ``UnackedPopTable`` uses of its store."""
+    """The part of the store that ``UnackedPopTable`` uses."""
 
     applied_index: int
     context: ExecutionContext
@@ -90,16 +94,17 @@ class UnackedPopTable:
     """The unacknowledged pops of a store. Each is a system key that holds its undo record."""
 
     def __init__(self, store: _Store, system: SystemKeyspace, memory_guard: MemoryGuard) -> None:
-        self._store: _Store = proxy(store)  # a cycle would keep a replaced store in memory
+        # A weak reference, because a cycle would keep a replaced store in memory.
+        self._store: _Store = proxy(store)
         self._context = store.context
         self._batches = store.sessions.batches
         self._system = system
         self._memory_guard = memory_guard
-        self.names: dict[bytes, None] = {}  # of the deliveries; never replaced
+        # The names of all deliveries. The store shares this dict, so it must never be replaced.
+        self.names: dict[bytes, None] = {}
         self._by_batch: dict[tuple[int, int], list[bytes]] = {}  # the names, by session and batch
 
     def commands(self) -> dict[bytes, CommandFunction]:
-        """The log commands that the table applies."""
         return {
             b"DELIVER": self._apply_deliver,
             b"DELIVERED": self._apply_delivered,
@@ -110,7 +115,7 @@ class UnackedPopTable:
         }
 
     def load(self) -> None:
-        """Index the deliveries in the system keys, once those are loaded."""
+        """Rebuild the index of deliveries from the system keys, after those have been loaded."""
         for name in self._system.suffixes(DELIVERY):
             self._add_delivery(name)
 
@@ -148,7 +153,7 @@ class UnackedPopTable:
         return OK
 
     def _apply_once(self, keys: Keyspace, argv: Argv) -> Reply:
-        """ONCE ACK, which returns 0 if the pop of that batch has been requeued; or ONCE NACK."""
+        """Apply ONCE ACK or ONCE NACK. An ACK returns 0 if the batch's pop was already undone."""
         validate(argv)
         if argv[1].upper() == b"ACK":
             return self._settle_pop(keys, int(argv[2]), int(argv[3]))
@@ -157,13 +162,20 @@ class UnackedPopTable:
         raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNACK: undo a pop, whether or not its ACK was applied, and make 0 the ACK's kept reply."""
+        """UNACK: undo a pop whose client disconnected before it got the reply to its ACK.
+
+        It does not matter whether the ACK was applied. The session's kept reply to the ACK becomes
+        0, so a client that retries learns that the element was put back. It is 1 if the pop can't
+        be undone.
+        """
         session, batch, attempt, pop_batch = map(int, argv[1:5])
         batches, now_ms = self._batches, self._context.now_ms
-        # It takes the position after the ACK. So it runs once, and not after a fence.
+        # UNACK acts as the command at position 1 of the ACK's batch. So it runs only once, and not
+        # at all after a newer attempt has fenced this one.
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
-        # Not left to a later REQUEUE: a client that gets 0 pops again, and would pass this element.
+        # Put the element back now, not by a later REQUEUE. A client that gets 0 pops again at once,
+        # and would otherwise get the next element before this one.
         if self._settle_pop(keys, session, pop_batch):
             self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
@@ -190,7 +202,7 @@ class UnackedPopTable:
         return [*self._by_batch.get((session, batch), ())]
 
     def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """End the delivery of a batch's pop. Returns whether the pop stays in effect."""
+        """Acknowledge a batch's pop. Returns 1 if the pop stays in effect, and 0 if it was undone."""
         batches, names = self._batches, self._deliveries_of(session, batch)
         if not names:
             return int(batches.is_pop_settled(session, batch))
@@ -198,13 +210,14 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", *names])
         batches.set_settled_pop(session, batch)
         if record and self._context.level >= NACK_LEVEL:
-            limit = self._memory_guard.bytes_max  # that of the entry, not of this node
+            # Use the limit from the log entry, not this node's setting, so that all nodes agree.
+            limit = self._memory_guard.bytes_max
             bytes_max = kept_replies_bytes_max(limit) if limit else None
             batches.keep_undo_record(session, record, self._context.now_ms, bytes_max=bytes_max)
         return 1
 
     def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Requeue the element of a batch's pop, acknowledged or not. Returns whether that was done."""
+        """Put back the element of a batch's pop, even if it was acknowledged. Returns 1 on success."""
         if names := self._deliveries_of(session, batch):
             return int(self._requeue_delivery(keys, names[-1]))
         record = self._batches.undo_record(session, batch)
@@ -213,7 +226,10 @@ class UnackedPopTable:
         )
 
     def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
-        """Like ``_undo_pop``, for an acknowledged one. Afterwards ONCE NACK does nothing."""
+        """Undo an acknowledged pop, and return whether that was possible.
+
+        The undo record is discarded either way, so a later ONCE NACK does nothing.
+        """
         is_undone = self._undo_pop(database, undo)
         self._batches.set_settled_pop(session, 0 if is_undone else batch)
         return is_undone
@@ -225,11 +241,15 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", name])
         is_undone = self._undo_pop(*decode_pop_undo_record(text))
         if not is_undone and (batch := batch_of_delivery(name)):
-            self._batches.set_settled_pop(*batch)  # its client must not pop again
+            # The pop stays in effect, so a retry of the batch must not pop another element.
+            self._batches.set_settled_pop(*batch)
         return is_undone
 
     def _undo_pop(self, database: int, undo: Argv) -> bool:
-        """Put an element back. False if that is no longer possible, as when it was moved on."""
+        """Put a popped element back. Returns False if that is no longer possible.
+
+        For example, another client may have taken it from the list to which BLMOVE moved it.
+        """
         store, is_undone = self._store, False
         for command, reply in requeue(store.databases[database], undo):
             is_undone = True

@@ -1,1 +1,1 @@
-"""What belongs to one node, beside the replicated state: observers, the slow log and caches."""
+"""A node's own state, which is not replicated: observers, the slow log and caches."""

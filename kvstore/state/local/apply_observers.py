@@ -1,15 +1,22 @@
 """Observers: the only way in which a node's subsystems learn what the log has changed.
 
-Rule 1: an observer hears of a write's commands, and then once of its end. There is no begin, so
-nothing can lack its end, and reads never reach an observer.
-Rule 2: after each call of ``apply``, the *subscribed* observers get one record of what else has
-changed (``AppliedChanges``). An observer subscribes while it has a client, and does so before it reads
-the state or proposes: then it misses no entry. One that observes writes is subscribed by that.
-Rule 3: a record with rare news goes to all observers, after the hooks of its system keys.
-Rule 4: observers are notified in the order in which they were added, whenever they have subscribed.
-Rule 5: observers belong to the node (``kvstore/state/local/local_state.py``), and outlive its store.
+Rule 1: an observer is notified of each command of a write, and then once of the write's end. There
+is no "begin" notification, so none can be left without its end. Reads never reach an observer.
 
-While no observer wants to hear of writes, modified keys are not tracked.
+Rule 2: after each call of ``apply``, the *subscribed* observers get one ``AppliedChanges`` record,
+which lists the changes other than to keys. An observer stays subscribed while it has a client. It
+subscribes before it reads the state or proposes a write, so that it misses no entry. An observer of
+writes is always subscribed.
+
+Rule 3: a record of a rare event, such as a snapshot, a new term or a changed system key, goes to
+all observers. The hooks for the changed system keys are called first.
+
+Rule 4: observers are notified in the order in which they were added, not in which they subscribed.
+
+Rule 5: observers belong to the node (``kvstore/state/local/local_state.py``), so they survive when
+a snapshot replaces the store.
+
+Modified keys are tracked only while some observer wants to be notified of writes.
 """
 
 from __future__ import annotations
@@ -34,13 +41,14 @@ class ScriptResult(NamedTuple):
 
     name: bytes
     replies: Sequence[bytes]
-    entry_index: int  # of its REPLY or ANSWER in the log
+    entry_index: int  # the log index of the request's REPLY or ANSWER
     has_written: bool = False
-    calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
+    # The commands that the scripts called, encoded by ``kvstore/scripts/call_observer.py``.
+    calls: bytes = b""
 
 
 class AppliedChanges:
-    """What one call of ``apply``, or a snapshot install, has changed beside keys."""
+    """The changes, other than to keys, from one call of ``apply`` or from installing a snapshot."""
 
     __slots__ = (
         "_entry_starts",
@@ -55,20 +63,23 @@ class AppliedChanges:
     )
 
     def __init__(self, *, is_snapshot: bool = False) -> None:
-        self.is_snapshot = is_snapshot  # then anything may have changed
-        self.term = 0  # of the last applied entry: no entry of an earlier term follows
+        self.is_snapshot = is_snapshot  # after a snapshot, anything may have changed
+        # The term of the last applied entry. No entry of an earlier term can be applied after it.
+        self.term = 0
         self.is_new_term = False
-        self.system_keys: list[bytes] = []  # the names of those that were set or deleted
+        self.system_keys: list[bytes] = []  # the names of the system keys that were set or deleted
         self.events: list[KeyspaceEvent] = []
-        self.event_classes = ""  # the setting when the entries were applied; "" collects no events
-        # Each entry's index, and the number of events before its own.
+        # The value of notify-keyspace-events while the entries were applied. If it is empty, no
+        # events are collected.
+        self.event_classes = ""
+        # For each entry, its log index and the position of its first event in ``events``.
         self._entry_starts: list[tuple[int, int]] = []
-        self.has_script_requests = False  # other nodes have forwarded new ones
+        self.has_script_requests = False  # whether other nodes have forwarded new scripts
         self.script_results: list[ScriptResult] = []
 
     @property
     def has_rare_news(self) -> bool:
-        """Whether even an observer without clients must hear of it."""
+        """Whether these changes must go to all observers, including those that are not subscribed."""
         return bool(
             self.is_snapshot or self.is_new_term or self.system_keys or self.has_script_requests
         )
@@ -86,52 +97,55 @@ class AppliedChanges:
 
 
 class ApplyObserver:
-    """Receives the changes that log entries make. A subclass overrides what it needs.
+    """Receives the changes that log entries make. A subclass overrides the methods that it needs.
 
-    All methods but ``on_applied`` are called with the store lock held. They must be quick, and may
-    read the store, which is as the command left it. They may keep their arguments, except
-    ``touched``, which is reused.
+    All methods but ``on_applied`` are called with the store lock held, so they must be quick. They
+    may read the store, and see it as the command left it. They may keep references to their
+    arguments, except ``touched``, which is reused.
     """
 
-    # Whether ``on_applied`` answers writes. It then comes last: before a writer gets its reply,
-    # blocked clients must have been served, and caches invalidated.
+    # Whether this observer's ``on_applied`` sends the replies to writes. Such an observer is
+    # notified last, because blocked clients must be served and client-side caches invalidated
+    # before the writer gets its reply.
     answers_writes: ClassVar[bool] = False
 
     def observes_writes(self) -> bool:
-        """Whether it wants ``on_sets``, ``on_command`` and ``on_write_end`` from now on.
+        """Return whether to call ``on_sets``, ``on_command`` and ``on_write_end`` from now on.
 
-        Asked when observers come or go, after a snapshot install, and after a system key has
-        changed. So an answer that depends on a system key changes at one command on all nodes.
+        The store asks when an observer is added or removed, after installing a snapshot, and after
+        a system key has changed. So if the answer depends on a system key, it changes at the same
+        command on all nodes.
         """
         return False
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
-        """Entry ``index`` set these keys of database 0. The last of them has this revision.
+        """Handle log entry ``index``, which set these keys in database 0.
 
-        Each is a whole write: no ``on_write_end`` follows.
+        ``revision`` is the revision after the last SET. Each SET is a complete write, so no
+        ``on_write_end`` follows.
         """
 
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
-        """A command in entry ``index`` changed something. It may be an internal command.
+        """Handle a command, possibly an internal one, that changed something in entry ``index``.
 
-        The one that changes the function libraries touches no key.
+        ``touched`` has the modified keys. It is empty for a change to the function libraries.
         """
 
     def on_write_end(self) -> None:
-        """The commands since the last call, if any, were one atomic write, such as a transaction."""
+        """Handle the end of an atomic write, which consists of all commands since the last call."""
 
     def on_state_replaced(self) -> None:
-        """The observer must start over: a snapshot was installed, a backup restored, or it failed.
+        """Start over, because the state no longer follows from the notifications so far.
 
-        After a snapshot from another node, entries may have been skipped. After a restore,
-        revisions continue much later, and what followed the backup is gone. After a failure, it has
-        missed some notifications.
+        There are three causes. A snapshot from another node was installed, which may skip entries.
+        Or a backup was restored, which loses the later writes and makes the revision jump ahead. Or
+        this observer raised an exception, and so has missed notifications.
         """
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Entries were applied, and the store lock is free again. Their writes are answered next."""
+        """Handle applied entries. The store lock is free, and the writers have no replies yet."""
 
 
 class SystemKeyHooks:
@@ -141,30 +155,31 @@ class SystemKeyHooks:
         self._hooks: list[tuple[Callable[[], object], tuple[bytes, ...]]] = []
 
     def add(self, hook: Callable[[], object], *prefixes: bytes) -> None:
-        """Call ``hook`` after such a key has changed, and after every snapshot install."""
+        """Register ``hook`` for changes to system keys with these prefixes, and for every snapshot."""
         self._hooks.append((hook, prefixes))
 
     def dispatch(self, changes: AppliedChanges) -> None:
-        """Call each hook that is concerned once, in the order in which they were added."""
+        """Call each hook that these changes affect, once, in the order of registration."""
         for hook, prefixes in self._hooks:
             if changes.is_snapshot or any(key.startswith(prefixes) for key in changes.system_keys):
                 try:
                     hook()
-                except Exception:  # a bug, which must not stop the log: see ``notify_observers``
+                except Exception:  # a bug in a hook must not keep the node from applying the log
                     log.exception("the hook of a system key failed at an entry of the log")
 
 
 def notify_observers(
     observers: Iterable[ApplyObserver], notify: Callable[[ApplyObserver], None]
 ) -> None:
-    """Call ``notify`` on each observer. One that raises is reset: it must not stop the log.
+    """Call ``notify`` on each observer. If one raises an exception, log it and reset that observer.
 
-    Else all nodes would die of the same entry, and again after each restart.
+    The exception must not propagate. All nodes would crash at the same log entry, and again after
+    each restart.
     """
     for observer in observers:
         try:
             notify(observer)
-        except Exception:  # a bug, which only costs this observer its state
+        except Exception:  # a bug; only this observer loses its state
             log.exception(
                 "%s failed at an entry of the log, and starts again", type(observer).__name__
             )

@@ -8,28 +8,31 @@ from typing import Final
 
 from kvstore.commands.registry import command_name
 
-MEAN_WEIGHT: Final = 1 / 32  # of the newest call in ``means_s``
-# A longer mean follows the calls faster. One slow call may have caused it, and it throttles the next.
+MEAN_WEIGHT: Final = 1 / 32  # the weight of the newest call in a moving average
+# An average above LONG_MEAN_S adapts faster. A single slow call may have caused it, and a high
+# average throttles later calls of the command.
 LONG_MEAN_S, LONG_MEAN_WEIGHT = 0.002, 1 / 4
-MEAN_AGE_S: Final = (
-    1.0  # a mean is dropped after this long without a call, or after two calls' time
-)
+# An average is dropped when its command has not been called for this long, or for twice the average
+# if that is longer.
+MEAN_AGE_S: Final = 1.0
 
 
 class CommandTimes:
-    """Seconds by ``argv[0]``, added wherever a command is timed for the slow log.
+    """The execution time of each command, by ``argv[0]``, as it is measured for the slow log.
 
-    Callers add to ``totals_s`` directly, which costs less than a call. Nothing is locked: an
-    occasional lost addition is harmless.
+    Callers add to ``totals_s`` directly, which is cheaper than a method call. There is no lock,
+    because an occasional lost addition is harmless.
     """
 
     def __init__(self) -> None:
         self.totals_s: defaultdict[bytes, float] = defaultdict(float)
-        # Every node applies the log's commands, so only the primary adds their times.
+        # Whether the times of applied log entries go into ``totals_s``. Every node applies the same
+        # commands, so only the primary counts them.
         self.counts_applied = True
-        # The moving average of each write and script that runs here, also on a secondary.
+        # The moving average time of each write command and script. Secondaries keep it too.
         self.means_s: dict[bytes, float] = {}
-        self._unchanged_since_s: dict[tuple[bytes, float], float] = {}  # by an item of ``means_s``
+        # When ``expire_means`` first saw each (name, average) pair of ``means_s``.
+        self._unchanged_since_s: dict[tuple[bytes, float], float] = {}
 
     def update_mean(self, name: bytes, took_s: float) -> None:
         mean_s = self.means_s.get(name, took_s)
@@ -37,7 +40,7 @@ class CommandTimes:
         self.means_s[name] = mean_s + (took_s - mean_s) * weight
 
     def expire_means(self, now_s: float) -> None:
-        """Drop the means that no call updates, as those of scripts on a former primary."""
+        """Drop averages that are no longer updated, such as for scripts on a former primary."""
         previous, self._unchanged_since_s = self._unchanged_since_s, {}
         for name, mean_s in self.means_s.copy().items():
             since_s = self._unchanged_since_s[name, mean_s] = previous.get((name, mean_s), now_s)
@@ -50,5 +53,5 @@ class CommandTimes:
         EXEC is left out, because its commands have their own times.
         """
         totals_s, self.totals_s = self.totals_s, defaultdict(float)
-        times = [*totals_s.items()]  # another thread may still add to them
+        times = [*totals_s.items()]  # copy, because another thread may still add to the dict
         return ((command_name(name), took_s) for name, took_s in times if name != b"EXEC")

@@ -1,8 +1,10 @@
-"""``LocalState``: what belongs to one node, and is neither replicated nor saved.
+"""``LocalState``: the state that belongs to one node, and is neither replicated nor saved.
 
-Rule: the store holds replicated state only, and refers to the node's ``LocalState`` for the rest. A
-store from a snapshot is given the same object, so nothing is copied, and nothing can be forgotten.
-``tests/kvstore/state/test_round_trip.py`` fails for a field of the store that is lost by a restart.
+Rule: the store holds only replicated state, and refers to the node's ``LocalState`` for the rest.
+When a snapshot replaces the store, the new store gets the same ``LocalState``. So no field has to
+be copied over, and none can be forgotten.
+
+``tests/kvstore/state/test_round_trip.py`` fails if a field of the store does not survive a restart.
 """
 
 from __future__ import annotations
@@ -31,21 +33,26 @@ class LocalState(LocalKeyState):
 
     def __init__(self) -> None:
         super().__init__()
-        # Both are replaced, under the store lock, when they change.
+        # These two lists are never changed in place. They are replaced, under the store lock.
         self.observers: Sequence[ApplyObserver] = ()
-        self.write_observers: Sequence[ApplyObserver] = ()  # those that want to hear of writes
-        self._lock = threading.Lock()  # held to change the next two
+        self.write_observers: Sequence[ApplyObserver] = ()  # the observers that want writes
+        self._lock = threading.Lock()  # guards changes to _subscribed and subscribers
         self._subscribed: set[ApplyObserver] = set()
-        self.subscribers: Sequence[ApplyObserver] = ()  # with the write observers, and in order
+        # The subscribed observers and the write observers, in the order of ``observers``.
+        self.subscribers: Sequence[ApplyObserver] = ()
         self.system_key_hooks = SystemKeyHooks()
-        self.touched = ModifiedKeys()  # by the current command, if there are any of those
-        self.changes = AppliedChanges()  # that the observers have yet to get
-        self.event_classes = ""  # of the keyspace notifications that are on
+        # The keys that the current command has modified. Filled only if there are write observers.
+        self.touched = ModifiedKeys()
+        self.changes = AppliedChanges()  # collects changes until the observers get them
+        self.event_classes = ""  # the value of notify-keyspace-events
         self.slow_log = SlowLog()
-        self.applied_command: Argv = ()  # whose result ``apply_steps`` has just yielded
-        self.kept_replies_bytes_max = math.inf  # of batch sessions, under --max-memory
-        # Entries that this node has proposed, in decoded form: the results of ``decode_payload``
-        # by the payload, and those of ``decode_set_commands`` by the bytes of the SETs.
+        # The command whose result ``apply_steps`` has just yielded.
+        self.applied_command: Argv = ()
+        # The budget for the replies that batch sessions keep. --max-memory lowers it.
+        self.kept_replies_bytes_max = math.inf
+        # The entries that this node has proposed, in decoded form. ``decoded_writes`` has results
+        # of ``decode_payload``, keyed by the payload. ``decoded_sets`` has parsed fast-path SETs,
+        # keyed by their bytes.
         self.decoded_writes: dict[bytes, tuple[int, Sequence[tuple[Any, Argv]]]] = {}
         self.decoded_sets: dict[bytes, FastPathSets] = {}
 
@@ -55,14 +62,14 @@ class LocalState(LocalKeyState):
         return self.touched if self.write_observers else None
 
     def set_subscribed(self, observer: ApplyObserver, is_subscribed: bool) -> None:
-        """Begin or end an added observer's subscription. Any thread; needs no store lock."""
+        """Subscribe or unsubscribe one of ``observers``. Thread-safe, and needs no store lock."""
         with self._lock:
             if is_subscribed != (observer in self._subscribed):
                 self._subscribed ^= {observer}
                 self._list_subscribers_locked()
 
     def update_observers(self) -> None:
-        """Ask the observers which of them want to hear of writes now. Needs the store lock."""
+        """Ask each observer whether it wants to be notified of writes. Needs the store lock."""
         self.write_observers = [each for each in self.observers if each.observes_writes()]
         with self._lock:
             self._list_subscribers_locked()
@@ -72,9 +79,10 @@ class LocalState(LocalKeyState):
         self.subscribers = [each for each in self.observers if each in subscribed]
 
     def notify_applied(self, changes: AppliedChanges) -> None:
-        """Give a record of changes to those whom it concerns. The store lock must be free."""
+        """Pass the changes to the hooks and observers that need them. Don't hold the store lock."""
         if changes.has_rare_news:
-            # The hooks come first: whoever has lost a permission must get nothing from an observer.
+            # The hooks come first, so that a client that has just lost a permission gets nothing
+            # more from an observer.
             self.system_key_hooks.dispatch(changes)
             notify_observers(self.observers, methodcaller("on_applied", changes))
         elif self.subscribers:

@@ -1,6 +1,7 @@
-"""The released members of ``KeyValueStore`` that concern local state. The server uses none of them.
+"""Members of ``KeyValueStore`` that exist only for programs written against earlier releases.
 
-Observers with the interface of 0.7.0, which has ``on_transaction``, get an adapter.
+They concern node-local state, and the server itself uses none of them. Observers with the interface
+of 0.7.0, which has ``on_transaction``, get an adapter.
 """
 
 from __future__ import annotations
@@ -58,13 +59,13 @@ class ReleasedMembers(ABC):
         self.set_observers([each for each in self.observers if each is not observer])
 
     def set_change_keeper(self, keeper: Any) -> None:
-        """Make ``keeper`` an observer once clients have watched keys."""
+        """Add ``keeper`` to the observers as soon as a client has used the change feed."""
         self.change_keeper = keeper
         self.set_observers(self.observers)
 
     @property
     def on_stream(self) -> Callable[[], None]:
-        """Called when a stream for Redis replicas begins or ends."""
+        """The callback for when the replication stream for Redis replicas begins or ends."""
         return self._adapter.on_stream
 
     @on_stream.setter

@@ -1,7 +1,8 @@
 """The slow log: commands that kept the store busy.
 
-Where a log entry wraps a client's command in another one, only the client's is shown. Every node
-executes the log's writes and records the slow ones; ``merge_slow_logs`` keeps each once.
+If a log entry wraps a client's command in an internal one, only the client's command is shown.
+Every node applies the same writes and records the slow ones, so ``merge_slow_logs`` removes the
+duplicates.
 """
 
 from __future__ import annotations
@@ -20,15 +21,19 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.local.command_times import CommandTimes
 from raft.util.clock import REAL_CLOCK
 
-SLOW_ARGS_MAX: Final = 32  # of a command in the slow log; the last one then counts the rest
+# The most arguments that an entry shows. As in Redis, the last one says how many were left out.
+SLOW_ARGS_MAX: Final = 32
 SLOW_ARG_BYTES_MAX: Final = 128
-# A write's client is known only when it is answered, soon after it was applied.
+# A write's client is known only when the reply is sent, soon after the write was applied. At most
+# this many slow writes wait for their client to be filled in, for at most this many log entries.
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
-# These are recorded elsewhere: transactions and scripts by their commands, and VERSION as WATCH.
+# These commands are not recorded under their own names. Transactions and scripts are recorded by
+# the commands that they run, and VERSION is recorded as WATCH.
 _RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"REPLY", b"VERSION"))
-# How many args may be shown. The rest are password hashes, or data that only nodes can read.
+# How many arguments of these internal commands may be shown. The others hold password hashes, or
+# data in an internal format.
 _VISIBLE_ARGS: Final = {
     b"SYSTEM": 3,
     b"JOB": 2,
@@ -43,10 +48,13 @@ _VISIBLE_ARGS: Final = {
 class SlowLogEntry:
     """An entry of the slow log."""
 
-    id: int  # its time in microseconds: so it is unique in the cluster, and the newest is the highest
+    # The Unix time in microseconds. This makes ids unique in the cluster, and orders them by age.
+    id: int
     duration_us: int
-    index: int  # in the Raft log, so that other nodes may have recorded it too; 0: not in the log
-    address: str  # of the client; "" if nobody knows that, or not yet
+    # The command's index in the Raft log, or 0. With an index, other nodes may have recorded it
+    # too.
+    index: int
+    address: str  # the client's address; "" if it is not known (yet)
     client_name: bytes
     args: Sequence[bytes]
 
@@ -67,24 +75,25 @@ class SlowLogEntry:
 
 
 class SlowLog:
-    """The last commands that kept the store busy for long. Waiting for others does not count."""
+    """The most recent commands that kept the store busy for long. Waiting time does not count."""
 
     def __init__(self) -> None:
         self.clock = REAL_CLOCK  # in a node, ``StoreMachine`` sets its own
         self.entries: deque[SlowLogEntry] = deque(maxlen=128)  # the newest last
-        self.slower_than_s = 0.01  # what takes at least this is logged; infinite: nothing
-        # The last ones that came from the log of the cluster. Most clients are at other nodes.
+        self.slower_than_s = 0.01  # the threshold; infinity turns the slow log off
+        # The latest slow writes from the Raft log, whose clients ``attribute_to_clients`` may still
+        # fill in. Most stay without one, because their clients are connected to other nodes.
         self.unclaimed: deque[SlowLogEntry] = deque(maxlen=UNCLAIMED_MAX)
-        self._lock = threading.Lock()  # guards these, and the next field
+        self._lock = threading.Lock()  # guards entries, unclaimed and _last_id
         self._last_id = 0
-        self.command_times = CommandTimes()  # of all commands, slow or not
+        self.command_times = CommandTimes()  # covers all commands, not only slow ones
 
     def resize(self, entries_max: int) -> None:
         """Set the maximum number of entries."""
         self.entries = deque(self.entries, entries_max)
 
     def defragment(self) -> Iterator[Originals]:
-        """Move the arguments of each entry."""
+        """Copy each entry's arguments to newly allocated memory, for the defragmenter."""
         for entry in self.entries.copy():
             originals, entry.args = entry.args, [*map(move_bytes, entry.args)]
             yield (originals,)
@@ -98,9 +107,9 @@ class SlowLog:
         *,
         index: int = 0,
     ) -> None:
-        """Record commands that were slow together, as one entry for the first of them.
+        """Record one slow log entry for commands that were timed together. It shows the first one.
 
-        ``index`` is that of their log entry, if they come from the Raft log.
+        ``index`` is their index in the Raft log, or 0 if they don't come from the log.
         """
         first = commands[0][2:] if commands[0][0] == b"DELIVER" else commands[0]
         if first[0] in _RECORDED_ELSEWHERE:
@@ -129,7 +138,8 @@ class SlowLog:
             while self.unclaimed and self.unclaimed[0].index <= last_index - UNCLAIMED_ENTRIES_MAX:
                 self.unclaimed.popleft()
             due = [e for e in self.unclaimed if e.index <= last_index and not e.address]
-        # Without the lock, for which the log would wait: there may be very many commands.
+        # Search without the lock. There may be very many commands, and the thread that applies the
+        # Raft log would have to wait.
         keys = {arg[:SLOW_ARG_BYTES_MAX] for entry in due for arg in entry.args[1:2]}
         for commands, address, client_name in done if due else ():
             for argv in map(unwrap_session, commands):
@@ -143,7 +153,10 @@ class SlowLog:
     def record_transaction(
         self, writes: Iterable[tuple[object, Argv]], times_s: Sequence[float], index: int = 0
     ) -> None:
-        """Record the times of ``writes``. ``times_s`` has the start time, then each end time."""
+        """Record the execution time of each command of a transaction.
+
+        ``times_s`` holds the start time, followed by the time at which each command ended.
+        """
         times = self.command_times
         is_counted = times.counts_applied or not index
         if not is_counted and times_s[-1] - times_s[0] < self.slower_than_s:
@@ -158,7 +171,11 @@ class SlowLog:
 def merge_slow_logs(
     logs: Sequence[Sequence[SlowLogEntry]], primary: Sequence[SlowLogEntry]
 ) -> list[SlowLogEntry]:
-    """The entries of all nodes. Those from the Raft log are taken from ``primary``, one of ``logs``."""
+    """Merge the slow logs of all nodes.
+
+    Every node records a slow write, so writes are taken only from ``primary``, which is one of
+    ``logs``.
+    """
     # Only the node that received a write knows its client.
     known = {(e.index, *e.args): e for log in logs for e in log if e.index and e.address}
     merged = [entry for log in logs for entry in log if not entry.index]
