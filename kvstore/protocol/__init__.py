@@ -1,1 +1,1 @@
-"""What clients exchange with a node on the wire."""
+"""The wire protocols between clients and a node: parsing, encoding and command metadata."""

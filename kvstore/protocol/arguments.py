@@ -21,16 +21,17 @@ INT64_MIN: Final = -(2**63)
 
 
 _SMALL: Final = {b"%d" % number: number for number in range(-9, 1000)}
-_INT64_DIGITS_SAFE: Final = 18  # every number with so many digits fits
+_INT64_DIGITS_SAFE: Final = 18  # any number with this many digits fits into 64 bits
 _ZERO_DIGIT: Final = ord("0")
 
 
 def parse_canonical_int(text: bytes) -> int | None:
-    """A signed 64-bit integer in its one canonical spelling: no blank, plus or leading zero.
+    """Parse a signed 64-bit integer that has no whitespace, plus sign or leading zero.
 
-    None for anything else. Python's ``int`` takes " 11", "1_0", "+1" and digits of other scripts.
+    Returns None for anything else. Python's ``int`` is too lenient: it accepts " 11", "1_0", "+1"
+    and digits of other scripts.
     """
-    if (small := _SMALL.get(text)) is not None:  # as most are
+    if (small := _SMALL.get(text)) is not None:  # most numbers are small
         return small
     if len(text) <= _INT64_DIGITS_SAFE and text.isdigit() and text[0] != _ZERO_DIGIT:
         return int(text)
@@ -50,7 +51,7 @@ def parse_int(text: bytes, error: str = "value is not an integer or out of range
 
 
 def parse_count(text: bytes) -> int:
-    """How many elements a command removes; raises BadRequestError."""
+    """Parse the number of elements that a command removes. Raises BadRequestError."""
     count = parse_canonical_int(text)
     if count is None or count < 0:
         raise BadRequestError("value is out of range, must be positive")
@@ -58,9 +59,9 @@ def parse_count(text: bytes) -> int:
 
 
 def parse_pop_count(argv: Argv) -> int | None:
-    """How many elements SPOP or ZPOPMIN removes; None: one, and the reply is no list.
+    """Parse the optional count of SPOP or ZPOPMIN. Raises BadRequestError.
 
-    Raises BadRequestError.
+    Returns None if there is no count. The command then pops one element.
     """
     if len(argv) > 3:
         raise syntax_error()
@@ -68,9 +69,9 @@ def parse_pop_count(argv: Argv) -> int | None:
 
 
 def parse_numkeys(text: bytes) -> int:
-    """How many keys follow in SINTERCARD, LMPOP or ZMPOP; raises BadRequestError.
+    """Parse the numkeys argument of SINTERCARD, LMPOP or ZMPOP. Raises BadRequestError.
 
-    ZUNION and its relatives have other errors.
+    ZUNION and similar commands don't use this, because Redis gives them other error texts.
     """
     count = parse_canonical_int(text)
     if count is None or count < 1:
@@ -79,7 +80,7 @@ def parse_numkeys(text: bytes) -> int:
 
 
 def parse_limit(text: bytes, option: str) -> int:
-    """The value of an option that bounds something; 0: no bound. Raises BadRequestError."""
+    """Parse the value of an option such as LIMIT, where 0 means no limit. Raises BadRequestError."""
     limit = parse_canonical_int(text)
     if limit is None or limit < 0:
         raise BadRequestError(f"{option} can't be negative")
@@ -92,19 +93,19 @@ def matches_arity(arity: int, argv: Argv) -> bool:
 
 
 _DECIMAL = re.compile(rb"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,5})?")
-# The digits before the point, as many as Redis' floats have. Without a bound, 1e999999999 would be
-# a gigabyte of zeros.
+# The most digits before the decimal point, as in the long double that Redis uses. Without a limit,
+# 1e999999999 would expand to a gigabyte of zeros.
 DECIMAL_DIGITS_MAX: Final = 4933
 _DECIMAL_BYTES_MAX: Final = 5120
 
 
 def is_infinite(text: bytes) -> bool:
-    """Whether C's strtold reads infinity there."""
+    """Return whether C's strtold would parse the text as infinity."""
     return text.lower().lstrip(b"+-") in {b"inf", b"infinity"}
 
 
 def parse_decimal(text: bytes) -> Decimal:
-    """A finite number, exactly as it was written; raises BadRequestError."""
+    """Parse a finite number without rounding it. Raises BadRequestError."""
     if len(text) <= _DECIMAL_BYTES_MAX:
         if is_infinite(text):
             raise decimal_overflow_error()
@@ -121,9 +122,10 @@ def decimal_overflow_error() -> BadRequestError:
 
 
 def parse_sample_count(argv: Argv, option: bytes) -> tuple[int | None, bool]:
-    """How many elements to draw (None: one, and no list), and whether ``option`` is there.
+    """Parse ``[count [option]]`` of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER.
 
-    For HRANDFIELD, SRANDMEMBER and ZRANDMEMBER. Raises BadRequestError.
+    Returns the count, and whether ``option`` (such as WITHVALUES) was given. The count is None if
+    it was left out; the reply is then one element instead of a list. Raises BadRequestError.
     """
     if len(argv) == 2:
         return None, False
@@ -147,16 +149,16 @@ _DOUBLE: Final = re.compile(
     rb"|(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:e[+-]?[0-9]+)?)",
     re.IGNORECASE,
 )
-_SAFE_DIGITS_MAX: Final = 300  # a whole number with so many is within a double
+_SAFE_DIGITS_MAX: Final = 300  # an integer with this many digits can't overflow a double
 _ZERO_OR_INFINITY: Final = re.compile(
     rb"[+-]?(?:inf(?:inity)?|(?:0x)?[0.]+(?:[ep].*)?)", re.IGNORECASE
 )
 
 
 def try_parse_double(text: bytes) -> float | None:
-    """Parse like C's strtod; None if the text is not a number.
+    """Parse like C's strtod. Returns None if the text is not a number.
 
-    A number that is beyond a double becomes infinite or 0.
+    A number that overflows a double becomes infinite, and one that underflows becomes 0.
     """
     if not _DOUBLE.fullmatch(text) or len(text) > _DECIMAL_BYTES_MAX:
         return None
@@ -173,7 +175,7 @@ def parse_double(text: bytes, error: str = "value is not a valid float") -> floa
 
     Raises BadRequestError.
     """
-    if len(text) <= _SAFE_DIGITS_MAX and text.isdigit():  # as most scores are
+    if len(text) <= _SAFE_DIGITS_MAX and text.isdigit():  # most scores are integers
         return float(text)
     number = try_parse_double(text)
     if number and math.isfinite(number):
@@ -189,8 +191,8 @@ def parse_doubles(texts: Sequence[bytes]) -> list[float]:
     return [*map(parse_double, texts)]
 
 
-DATABASES: Final = 16  # as in Redis, unless the members have agreed on more
-DATABASES_MAX: Final = 256  # an entry of the log has a byte for the number
+DATABASES: Final = 16  # the default number of databases, as in Redis
+DATABASES_MAX: Final = 256  # a log entry stores the database number in one byte
 
 
 class NoDatabaseError(BadRequestError):
@@ -204,7 +206,7 @@ class NoDatabaseError(BadRequestError):
 
 
 def parse_timeout_ms(text: bytes) -> int:
-    """How long a command may wait; raises BadRequestError."""
+    """Parse a timeout in milliseconds. Raises BadRequestError."""
     timeout_ms = parse_int(text, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise BadRequestError("timeout is negative")
@@ -212,7 +214,10 @@ def parse_timeout_ms(text: bytes) -> int:
 
 
 def parse_block_timeout_ms(text: bytes) -> int:
-    """The timeout of a blocking command such as BLPOP; 0: forever. Raises BadRequestError."""
+    """Parse the timeout of a command such as BLPOP from seconds into milliseconds.
+
+    0 means that the command waits forever. Raises BadRequestError.
+    """
     seconds = parse_double(text, "timeout is not a float or out of range")
     if not 0 <= 1000 * seconds <= INT64_MAX:
         raise BadRequestError("timeout is negative")
@@ -228,8 +233,8 @@ class MultiPop(NamedTuple):
     """The arguments of LMPOP, ZMPOP, BLMPOP and BZMPOP."""
 
     keys: Argv
-    end: bytes  # from which elements are taken
-    limit: int  # at most so many
+    end: bytes  # LEFT or RIGHT, MIN or MAX
+    limit: int  # COUNT: the most elements to pop
 
 
 def parse_multi_pop(args: Argv, ends: Collection[bytes]) -> MultiPop:
@@ -249,9 +254,9 @@ def parse_multi_pop(args: Argv, ends: Collection[bytes]) -> MultiPop:
 
 
 def parse_database(text: bytes) -> int:
-    """The number of a database that there may be; raises BadRequestError.
+    """Parse a database number below DATABASES_MAX. Raises BadRequestError.
 
-    Whether there is one depends on the state: see ``kvstore/data/engine/databases.py``.
+    Whether that database exists depends on the state: see ``kvstore/data/engine/databases.py``.
     """
     number = parse_int(text)
     if not -(2**31) <= number < 2**31:
@@ -266,8 +271,8 @@ def parse_database(text: bytes) -> int:
 def iter_options(args: Argv, widths: Mapping[bytes, int]) -> Iterator[tuple[bytes, Argv]]:
     """Yield each option in upper case, with up to ``widths[option]`` arguments that follow it.
 
-    A key, group or member may be named like an option. So callers that need one option walk all of
-    them, as the parser does, and never search for it.
+    A key, group or member may have the same name as an option. So a caller that needs one option
+    must iterate over all of them, instead of searching the arguments for its name.
     """
     at = 0
     while at < len(args):
@@ -286,7 +291,10 @@ def wrong_arity(name: str) -> BadRequestError:
 
 
 class SubcommandError(BadRequestError):
-    """Unknown subcommand, or wrong arity for it. Redis treats each as a command of its own."""
+    """The subcommand is unknown, or has the wrong number of arguments.
+
+    Redis treats a subcommand as a command of its own, so this counts like an unknown command.
+    """
 
 
 def parse_subcommand(argv: Argv, arities: Mapping[bytes, int]) -> bytes:
@@ -313,7 +321,7 @@ def wrong_subcommand(argv: Argv) -> BadRequestError:
 
 
 def printable(text: bytes) -> str:
-    """The beginning of what a client sent, for an error message."""
+    """Return the first 128 bytes of a client's argument as text, for an error message."""
     return text[:128].decode("utf-8", "backslashreplace")
 
 
@@ -338,9 +346,9 @@ class Expiry:
     is_absolute: bool
 
     def deadline_ms(self, now_ms: int, offset_ms: int) -> int:
-        """The expiry in cluster time, like ``now_ms``; it may lie in the past.
+        """Return the expiry in cluster time, which may be in the past.
 
-        Unix time is ``offset_ms`` ahead of cluster time.
+        ``now_ms`` is the current cluster time, and Unix time is ``offset_ms`` ahead of it.
         """
         if self.is_absolute:
             return min(self.ms - offset_ms, INT64_MAX)
@@ -355,15 +363,15 @@ _UNITS: Final = {
     **dict.fromkeys((b"PXAT", b"PEXPIREAT", b"HPEXPIREAT"), (1, True)),
 }
 EXPIRY_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
-# Redis refuses a time to live if now + ttl > 2^63-1. This bound (146 million years) does without
-# the clock: the answer is known before the log, and is the same on every node.
+# Redis refuses a TTL if now + ttl > 2^63-1. This fixed limit (146 million years) needs no clock, so
+# it can be checked before the command is logged, and gives the same result on every node.
 _TTL_MS_MAX: Final = 2**62
 
 
 def parse_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
-    """The time that ``amount`` stands for; raises BadRequestError.
+    """Parse a TTL or an expiry time. Raises BadRequestError.
 
-    ``unit`` is an option like ``EX``, or the command's name.
+    ``unit`` is an option such as ``EX``, or the name of a command such as ``PEXPIRE``.
     """
     unit_ms, is_absolute = _UNITS[unit]
     ms = parse_int(amount) * unit_ms
@@ -373,7 +381,7 @@ def parse_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
 
 
 def parse_positive_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
-    """As ``parse_expiry``, for commands that may not delete the key that they set."""
+    """Parse an expiry that must be positive, as SET requires. Raises BadRequestError."""
     expiry = parse_expiry(amount, unit, command)
     if expiry.ms <= 0:
         raise invalid_expiry(command)

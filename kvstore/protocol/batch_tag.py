@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 
 class BatchTag(NamedTuple):
-    """A command's place in a batch session."""
+    """Identifies a command within a batch session, so that a retry does not execute it twice."""
 
     session: int
     batch: int
@@ -20,23 +20,23 @@ class BatchTag(NamedTuple):
     flags: int
 
 
-# The flags of a BatchTag. Its reply is kept in RESP3;
+# The flags of a BatchTag follow. IS_RESP3: the command's reply is kept in RESP3, not RESP2.
 IS_RESP3: Final = 1
-# a write follows it in its batch, so a script's reply is kept even if the script only reads;
+# A write follows the command in its batch. A script's reply is then kept even if it only reads.
 PRECEDES_WRITE: Final = 2
-# it is tried for a blocked client, and does not count as executed unless it gets an element.
+# The command is a blocking one. It counts as executed only once it has got an element.
 IS_BLOCKING: Final = 4
 
 
 class TaggedArgv(list[bytes]):
-    """A command of a batch, with its tag. A plain copy of it has none."""
+    """A command's arguments together with its BatchTag. Copying the list loses the tag."""
 
     __slots__ = ("tag",)
-    tag: BatchTag | None  # None for the EXEC of a transaction that need not be recorded
+    tag: BatchTag | None  # None for an EXEC whose result the session need not record
 
 
 def tagged(argv: Iterable[bytes], tag: BatchTag | None) -> TaggedArgv:
-    """A copy of the command with this tag. An ``__init__`` would take twice as long."""
+    """Return a copy of the command with this tag. This is twice as fast as an ``__init__``."""
     command = TaggedArgv(argv)
     command.tag = tag
     return command

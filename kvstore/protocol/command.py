@@ -1,12 +1,14 @@
 """``Command``: a valid request that carries its spec, its keys and its parsed options.
 
-``parse_command`` (``kvstore/commands/dispatch.py``) makes one when a request arrives. It is still an
-argv, so it passes through all code that takes one. A copy or a slice of it is a plain list, and so
-is a command that was decoded from the log.
+``parse_command`` (``kvstore/commands/dispatch.py``) makes a Command when a request arrives. It is a
+list of arguments, so any code that takes an argv accepts it. A copy or a slice of it is a plain
+list, and so is a command that was decoded from the log.
 
-Rule 1: all that it carries follows from the arguments alone, and not from the time, the state or the
-cluster level. A node that parses the arguments again must get the same.
-Rule 2: nothing changes it or its options. It may be executed twice, as in a dry run or a retry.
+Rule 1: its attributes depend only on the arguments, not on the time, the state or the cluster
+level. Another node that parses the same arguments must get the same result.
+
+Rule 2: a Command and its options are never modified, because it may be executed twice, as in a dry
+run or a retry.
 """
 
 from __future__ import annotations
@@ -23,17 +25,17 @@ _Options = TypeVar("_Options")
 
 
 class Command(list[bytes]):
-    """The arguments of a request that has passed every check that needs no state."""
+    """The arguments of a request that has passed all checks that don't depend on the data."""
 
     __slots__ = ("keys", "options", "spec", "tag")
-    spec: CommandSpec  # its row of the command table
+    spec: CommandSpec  # the command's entry in the command table
     keys: list[bytes]
     options: Any  # the result of ``spec.parse``; for SESSION DO, the Command inside
     tag: BatchTag | None  # set only if it was made from a ``TaggedArgv``
 
 
 def options_of(argv: Argv, parse: Callable[[Argv], _Options]) -> _Options:
-    """A request's options. ``parse`` is its command's parser, which runs unless it has run."""
+    """Return a request's parsed options. Calls ``parse`` unless ``argv`` is already parsed."""
     options: _Options = argv.options if type(argv) is Command else parse(argv)
     return options
 

@@ -1,10 +1,10 @@
-"""``error_kind``: turns the text of an error into a type, where its code does not say enough.
+"""``error_kind``: classifies an error by its text, where the error code is not specific enough.
 
-Many errors share the code ERR or NOAUTH, and old nodes will never send another. Callers decide by an
-``ErrorKind``, and only this module knows the words. Released clients look for the same words, so a
-node must keep them.
+Many errors share the code ERR or NOAUTH, and old nodes will never send a more specific one. Callers
+test the ``ErrorKind``, so only this module depends on the wording. Released clients match the same
+wording, so the server must not change it.
 
-The client package ships this module, so it imports nothing of ours.
+The client package ships this module, so it imports nothing else from this project.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from typing import Final
 
 
 class ErrorKind(Enum):
-    """What an error means. Each value is the pattern of its text, and the first match counts."""
+    """What an error means. Each value is a regular expression for the text; the first match wins."""
 
-    # These are known by their beginning. They come first, because the rest may quote a request.
+    # These errors are matched at the start of the text. They come first because their text may
+    # quote a request, which could match one of the later patterns.
     EXPIRED_BATCH = r"^EXPIRED .*the batch is older than a session"
     INTERRUPTED_BATCH = r"^RESUME .*continue with ONCE RESUME"
     REPLY_LOST_OUTCOME_UNKNOWN = r"^REPLYLOST .*not at all"
@@ -29,7 +30,8 @@ class ErrorKind(Enum):
     WRONG_USAGE = r"^(ERR )?(wrong number|syntax error)"
     NO_SUCH_ELEMENT = r"^(ERR )?(index out of range|no such key)$"
 
-    # A node refuses a connection or a login. A library may have put its own words around these.
+    # A node has refused a connection or a login. These patterns match anywhere in the text, because
+    # a library may have wrapped the message.
     TLS_REQUIRED = r"this port speaks TLS"
     TOO_MANY_CLIENTS = r"max number of clients reached"
     NO_THREAD_LEFT = r"the server has no thread left"
@@ -40,7 +42,8 @@ class ErrorKind(Enum):
     # A node answers with the usage of MEMBER if it is too old for one of the arguments.
     MEMBER_USAGE = r"MEMBER LIST"
 
-    # Errors of the system or of OpenSSL, of which a report or a log has kept only the text.
+    # Errors from the operating system or OpenSSL, for reports and logs that have kept only the
+    # text.
     CERTIFICATE_EXPIRED = r"certificate has expired"
     PORT_IN_USE = r"the port is in use"
     TIMED_OUT = r"timed out"

@@ -14,7 +14,8 @@ from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag, tagged
 
 CRLF: Final = b"\r\n"
 SET_ARGC: Final = 3
-# Between the CRLFs: *3, $3, SET, $ and length, key, $ and length, value; or *2, $3, GET...
+# The number of CRLF-separated parts in one request. A SET has *3, $3, SET, $<length>, key,
+# $<length> and value. A GET has *2, $3, GET, $<length> and key.
 SET_PARTS: Final = 7
 GET_PARTS: Final = 5
 SET_NAMES: Final = (b"SET", b"set")
@@ -67,7 +68,8 @@ class FastPathSets(FastPathCommands):
         self._names = names  # set here to save a call of ``super().__init__``
         self.keys = keys
         self.values = values
-        self.tag: BatchTag | None = None  # of the first, if they are a whole batch of a session
+        # The tag of the first SET, if these SETs are a whole batch of a batch session.
+        self.tag: BatchTag | None = None
 
     def __iter__(self) -> Iterator[list[bytes]]:
         rows = zip(self._names, self.keys, self.values, strict=True)
@@ -111,9 +113,10 @@ FAST_PATH_TYPES: Final[frozenset[type]] = frozenset((FastPathSets, FastPathGets)
 
 
 def parse_fast_path(data: bytes, parts: list[bytes]) -> FastPathCommands | None:
-    """Parse ``data`` as all SETs or all GETs, else None. ``parts`` is ``data`` split at CRLF.
+    """Parse ``data`` if it holds only SETs or only GETs, and return None otherwise.
 
-    Each argument's length must match its header, because an argument may itself contain a CRLF.
+    ``parts`` is ``data`` split at CRLF. An argument may itself contain a CRLF, so each argument's
+    length is checked against its header.
     """
     if parts[0] == b"*3":
         return parse_fast_path_sets(data, parts)
@@ -121,7 +124,7 @@ def parse_fast_path(data: bytes, parts: list[bytes]) -> FastPathCommands | None:
 
 
 def parse_fast_path_sets(data: bytes, parts: list[bytes]) -> FastPathSets | None:
-    """Like ``parse_fast_path``, for SETs only."""
+    """Parse ``data`` if it holds only SETs, else return None. ``parts`` is ``data`` split at CRLF."""
     header_of = BULK_HEADER.get
     if len(parts) == SET_PARTS + 1:  # a single request, as most clients send them
         argc, name_header, name, key_header, key, value_header, value, rest = parts

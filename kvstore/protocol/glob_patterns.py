@@ -15,14 +15,15 @@ from kvstore.errors import TooLargeError
 
 # Each byte of a pattern costs time and memory to compile. Real keys are hardly longer than this.
 PATTERN_BYTES_MAX: Final = 4096
-# Limit for a segment between two stars that has ``?`` or ``[...]``: each of its characters is
-# compared with every position of a name. The longest in use may be a UUID: 36 characters.
+# The length limit for a segment (the text between two stars) that contains ``?`` or ``[...]``. Each
+# of its characters is compared with every position of a name. The longest such segment in practice
+# is probably a UUID, with 36 characters.
 SEGMENT_CHARS_MAX: Final = 64
-SHORT_BYTES_MAX: Final = 256  # names up to this length are compared in one step
+SHORT_BYTES_MAX: Final = 256  # names up to this length are matched by a single regex
 _WINDOW_BYTES: Final = 4096
 
-Matcher = Callable[[bytes], object]  # true if a pattern matches all of a text
-Segment = list[bytes]  # regular expressions, for one character each
+Matcher = Callable[[bytes], object]  # returns a true value if the whole text matches
+Segment = list[bytes]  # one regular expression for each character
 
 
 def glob_match(pattern: bytes, text: bytes) -> bool:
@@ -44,7 +45,8 @@ def compile_glob(pattern: bytes) -> Matcher:
         return _compile(first).fullmatch
     *middle, last = others
     middle = [segment for segment in middle if segment]
-    # The last part must stand at the end, and the star before it takes all the rest.
+    # The last segment must match at the end of the text. The star before it consumes everything,
+    # and a lookbehind checks the segment.
     end = [b"(?>.{%d,})(?<=%b)" % (len(last), b"".join(last))]
     begin = [*first, *(b"(?>.*?%b)" % b"".join(segment) for segment in middle)]
     match = _compile([*begin, *end]).fullmatch if last else _compile(begin).match
@@ -55,7 +57,7 @@ def compile_glob(pattern: bytes) -> Matcher:
 
 
 def _long_text_matcher(first: Segment, middle: Sequence[Segment], end: Segment) -> Matcher:
-    """A matcher for long texts, where a regex star would try a segment at every position."""
+    """Build a matcher for long texts, for which a single regex would be too slow."""
     match_first, match_end = _compile(first).match, _compile(end).fullmatch
     finders = [_segment_finder(segment) for segment in middle]
 
@@ -73,9 +75,9 @@ def _long_text_matcher(first: Segment, middle: Sequence[Segment], end: Segment) 
 
 
 def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
-    """A function that finds ``segment`` from a position on, and returns its end or -1."""
+    """Build a function that finds ``segment`` from an offset on, and returns its end or -1."""
     if not _has_wildcard(segment):
-        search = _compile(segment).search  # takes linear time for a plain text
+        search = _compile(segment).search  # linear time for a literal
 
         def find_literal(text: bytes, at: int) -> int:
             found = search(text, at)
@@ -83,7 +85,8 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
 
         return find_literal
 
-    # For each character class, its offsets in bits from the start of the segment.
+    # Map each character class, as a table for ``bytes.translate``, to the offsets in bits at which
+    # it occurs in the segment.
     offsets: dict[bytes, list[int]] = {}
     for number, char in enumerate(segment):
         if char != b".":
@@ -92,7 +95,7 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
             offsets.setdefault(table, []).append(8 * number)
 
     def find(text: bytes, at: int) -> int:
-        """Test all positions of a window at once: each is one byte of a big integer."""
+        """Test all positions of a window at once, with one byte of a big integer for each."""
         for begin in range(at, len(text) - len(segment) + 1, _WINDOW_BYTES):
             window = text[begin : begin + _WINDOW_BYTES + len(segment) - 1]
             found = (1 << 8 * (len(window) - len(segment) + 1)) - 1
@@ -145,13 +148,15 @@ def split_at_stars(pattern: bytes) -> list[Segment]:
     return segments
 
 
-_NOTHING: Final = rb"[^\x00-\xff]"  # as wide as a character, which lookbehind needs
+# Matches nothing. It is one character wide, because a lookbehind needs a fixed width.
+_NOTHING: Final = rb"[^\x00-\xff]"
 
 
 def _translate_class(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """The class that starts after ``[``, as a regular expression, and the position after it.
+    """Translate the character class that starts at ``at``, just after its ``[``, into a regex.
 
-    Without a closing bracket it reaches to the end of the pattern. An empty class matches nothing.
+    Returns the regex and the position after the class. Without a closing bracket, the class extends
+    to the end of the pattern. An empty class matches nothing.
     """
     is_negated = pattern[at : at + 1] == b"^"
     at += is_negated

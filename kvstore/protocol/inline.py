@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# Redis' PROTO_INLINE_MAX_SIZE. It bounds every line: headers, inline requests, requests in lines.
+# Redis' PROTO_INLINE_MAX_SIZE. It limits the length of RESP headers, of inline requests, and of
+# requests in the plain-text protocol.
 LINE_BYTES_MAX: Final = 64 * 1024
 UNBALANCED_QUOTES: Final = "Protocol error: unbalanced quotes in request"
 
@@ -17,8 +18,8 @@ class HangUpError(Exception):
     """Close the connection without an answer."""
 
 
-# A web page can make a browser send such lines to a port of the user's machine. Redis hangs up on
-# them too ("cross protocol scripting").
+# A web page can make a browser send HTTP requests to a port on the user's machine. Like Redis, the
+# server hangs up on them ("cross protocol scripting").
 _HTTP = re.compile(
     rb"(?:POST |HOST:|(?:GET|HEAD|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE) \S+ HTTP/\d)",
     re.IGNORECASE,

@@ -3,12 +3,12 @@
 The store holds bytes. The client library converts them to Python values and back, and the
 plain-text protocol shows them as JSON. Both follow the rules here.
 
-*JSON* is strict here: no NaN, no Infinity, no number beyond a float's range, at most 256 levels
-deep. A value that is one number has to be spelled as people write it: 19.90, but 1e3 and -0 are
-text.
-So is, for the client library, an object that has a key twice: to read it would lose one.
+*JSON* is strict here: no NaN, no Infinity, no number beyond a float's range, and at most 256 levels
+of nesting. A value that is a single number must be in ordinary notation: 19.90 is a number, but 1e3
+and -0 are text. The client library also treats an object with a duplicate key as text, because
+decoding it would lose one of the values.
 
-No I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,19 +24,21 @@ from raft.util.json_input import DEPTH_MAX, parse_json
 
 
 class FloatWithSourceText(float):
-    """A number that remembers how it was spelled, because ``float`` would spell it otherwise.
+    """A float that remembers its original spelling, such as the trailing zero of 19.90.
 
-    So the price 19.90 is a number as 19.95 is, and ``str`` of the version 1.10 is "1.10". It is equal
-    to the float of its value. What is computed from it is a plain float; ``Decimal(str(price))`` has
-    all digits.
+    This lets the price 19.90 be read as a number, while ``str`` of the version 1.10 is still
+    "1.10". It compares equal to the plain float, and arithmetic on it gives plain floats.
+    ``Decimal(str(price))`` keeps all digits.
     """
 
     __slots__ = ("_spelling",)
     _spelling: str
 
     def __new__(cls, spelling: str | SupportsFloat) -> FloatWithSourceText:
-        """Raises ValueError if JSON has no such number."""
-        if not isinstance(spelling, str):  # ``statistics`` gives its results the type of the data
+        """Raise ValueError unless ``spelling`` is a JSON number within the range of a float."""
+        # The ``statistics`` module converts its results to the type of its input, so it calls this
+        # with a number.
+        if not isinstance(spelling, str):
             return float(spelling)  # type: ignore[return-value]
         number = super().__new__(cls, spelling)
         if not _SPELLING.fullmatch(spelling) or math.isinf(number):
@@ -63,23 +65,26 @@ def json_or_text(value: bytes) -> object:
 
 
 def text_or_json_bytes(value: object) -> bytes:
-    """The text to store so that ``json_or_text`` gives ``value`` again, with its type.
+    """Encode a value for storing, so that ``json_or_text`` returns the same value and type.
 
-    Text is stored as it is, unless it would be read as JSON. Then, like all other values, it is
-    stored as JSON. That includes text such as 1.10, which other readers of JSON take for a number.
-    Raises ValueError or TypeError for what JSON can't hold.
+    A string is stored as it is, unless it would be read back as JSON. Such a string, and any other
+    value, is stored as JSON. That includes strings such as "1e3", which other JSON readers would
+    take for a number.
+
+    Raises ValueError or TypeError if JSON can't represent the value.
     """
     if isinstance(value, str) and (data := _encode_unless_json(value)) is not None:
         return data
     if isinstance(value, FloatWithSourceText) and not _DECIMAL.fullmatch(str(value)):
-        value = float(value)  # alone, 1e3 would be text
-    # First: encoding too deep a value can crash the process.
+        value = float(value)  # a bare 1e3 would be read back as text
+    # This call also checks the depth. It must come first, because encoding a very deep value can
+    # crash the process.
     holds_spelling = _has_float_with_source_text(value)
     try:
         text = _dump_keeping_float_text(value) if holds_spelling else _COMPACT_JSON.encode(value)
-    except RecursionError as error:  # the caller itself stands deep in the stack
+    except RecursionError as error:  # the caller's own stack is already deep
         raise ValueError("nested too deep") from error
-    # A lone surrogate is written as JSON escapes it: \ud800.
+    # "backslashreplace" writes a lone surrogate as \ud800, which is also its escape in JSON.
     return text.encode("utf-8", "backslashreplace")
 
 
@@ -88,7 +93,8 @@ def _dump_keeping_float_text(value: object) -> str:
     if isinstance(value, FloatWithSourceText):
         return str(value)
     if isinstance(value, dict):
-        # The encoder knows which keys that are no text have one.
+        # Let the encoder convert each key, because it knows how to turn keys such as 1 or None into
+        # strings.
         names = (_COMPACT_JSON.encode({key: 0})[1:-2] for key in value)
         return f"{{{','.join(map(add, names, map(_dump_keeping_float_text, value.values())))}}}"
     if isinstance(value, list | tuple):
@@ -97,7 +103,7 @@ def _dump_keeping_float_text(value: object) -> str:
 
 
 def _encode_unless_json(text: str) -> bytes | None:
-    """The text as bytes; None if those would be read as something else."""
+    """Encode text as UTF-8. Returns None if the bytes would be read back as JSON or other text."""
     try:
         data = text.encode("utf-8", "surrogateescape")
         if data.decode("utf-8", "surrogateescape") != text:
@@ -112,9 +118,9 @@ def _encode_unless_json(text: str) -> bytes | None:
 
 
 def read_json(text: str) -> object:
-    """Parse ``text`` as JSON. Raises ValueError if it counts as text.
+    """Parse ``text`` as JSON. Raises ValueError if it counts as text by this module's rules.
 
-    An object may have a key twice: this is for showing ``text`` itself, which loses nothing.
+    Duplicate keys are allowed here, because callers show ``text`` itself and so lose nothing.
     """
     return _parse_strict(text, _JSON)
 
@@ -123,7 +129,7 @@ def _parse_strict(text: str, decoder: json.JSONDecoder) -> object:
     found = _parse(text, decoder)
     if isinstance(found, str | dict | list) or text in (repr(found), *_LITERALS):
         return found
-    # Within documents decimals are plain floats, as other readers of JSON have them.
+    # Only a bare decimal keeps its spelling. Inside a document it is a plain float, as usual.
     if isinstance(found, float) and _DECIMAL.fullmatch(text):
         return FloatWithSourceText(text)
     raise ValueError("not the canonical spelling of a JSON value")
@@ -138,15 +144,16 @@ def _parse(text: str, decoder: json.JSONDecoder) -> object:
 _LITERALS: Final = ("true", "false", "null")
 _DECIMAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)\.[0-9]+")
 _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
-# The characters that JSON can begin with. Most text does not begin so, and to try it would take
-# three times as long.
+# Matches the start of a JSON value. Most text fails this test, which is three times as fast as
+# trying to parse it.
 _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 
 def _has_float_with_source_text(value: object) -> bool:
     """Whether ``value`` contains a FloatWithSourceText. Raises ValueError if nested too deep."""
     found = type(value) is FloatWithSourceText
-    # What is yet to be looked at, by level. Depth first: so a list that holds itself is soon too deep.
+    # A stack with the values still to visit at each depth. The search is depth-first, so a list
+    # that contains itself reaches the depth limit quickly.
     levels = [[value]]
     while levels:
         if not levels[-1]:
@@ -183,7 +190,8 @@ def _dict_without_duplicates(members: list[tuple[str, object]]) -> dict[str, obj
     return found
 
 
-# Made once: json.loads and json.dumps with options make a decoder or encoder for each call.
+# These are created once, because json.loads and json.dumps with options would create a new decoder
+# or encoder for each call.
 _JSON = json.JSONDecoder(parse_float=_parse_finite_float, parse_constant=_reject_constant)
 _JSON_WITHOUT_LOSS = json.JSONDecoder(
     parse_float=_parse_finite_float,

@@ -1,6 +1,7 @@
-"""Checks of commands that are not about keys.
+"""Argument checks for the commands that have no keys.
 
-Each raises BadRequestError or TooLargeError. ``kvstore/commands/server_command_specs.py`` says which command has which.
+Each check raises BadRequestError or TooLargeError. ``kvstore/commands/server_command_specs.py``
+assigns the checks to their commands.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ from kvstore.version import BATCH_SESSIONS_LEVEL, NACK_LEVEL
 SESSION_PREFIX_ARGS: Final = 5
 PROBE_TOKENS_MAX: Final = 10_000
 
-# While KEYS compares its pattern with one key, no other thread runs. Only new writes are refused. A
-# log from before this limit may hold longer keys.
+# Key length is limited because no other thread can run while KEYS matches its pattern against one
+# key. The limit applies only to new writes, since logs of older versions may hold longer keys.
 KEY_BYTES_MAX: Final = 64 * 1024
-# A message is compared with every pattern that somebody listens to.
+# Channel names are limited because each message's channel is matched against every subscribed
+# pattern.
 CHANNEL_BYTES_MAX: Final = 4096
-# Sentinel clients connect to whatever address a message on this channel names. See SwitchNews.
+# Clients may not publish on this channel, because Sentinel clients connect to any address that is
+# announced there.
 SWITCH_CHANNEL: Final = b"+switch-master"
 
 
@@ -85,7 +88,7 @@ def check_session(arities: Mapping[bytes, int], argv: Argv) -> None:
 def _check_session_do(argv: Argv) -> None:
     if len(argv) <= SESSION_PREFIX_ARGS:
         raise wrong_arity("session|do")
-    # ``parse_int`` would take three times as long, and each write of the client library comes here.
+    # Every write of the client library passes here, and ``parse_int`` would be three times as slow.
     session_id, serial, first_unanswered = argv[2:SESSION_PREFIX_ARGS]
     if not (session_id.isdigit() and serial.isdigit() and first_unanswered.isdigit()) or (
         len(session_id) + len(serial) + len(first_unanswered) > 60
@@ -100,7 +103,11 @@ def _check_session_do(argv: Argv) -> None:
 
 
 def check_once(arities: Mapping[bytes, int], argv: Argv) -> None:
-    """Validate ONCE. ``kvstore/client_state/batch_session.py`` parses the numbers of BATCH and RESUME."""
+    """Validate the arguments of ONCE.
+
+    The numbers of ONCE BATCH and ONCE RESUME are checked in
+    ``kvstore/client_state/batch_session.py`` instead.
+    """
     subcommand = argv[1].upper()
     arity = arities.get(subcommand)
     if arity is None:

@@ -14,11 +14,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
-CHANNEL_PREFIX: Final = b"__key"  # of both kinds of channels
-_ALL: Final = "g$lshzxetd"  # which A stands for
+CHANNEL_PREFIX: Final = b"__key"  # shared by keyspace and keyevent channels
+_ALL: Final = "g$lshzxetd"  # the classes that the letter A stands for
 _LETTERS: Final = f"{_ALL}nKE"
 
-# The events of each class. All others are about strings: $.
+# The events of each class. Any event that is not listed is in the class of strings, "$".
 _EVENTS: Final = {
     "g": "del expire persist restore copy_to rename_from rename_to move_from move_to",
     "l": "lpush rpush lpop rpop linsert lset lrem ltrim sortstore",
@@ -38,7 +38,7 @@ _CLASSES: Final[Mapping[str, str]] = MappingProxyType(
 
 
 def parse_event_classes(text: str) -> str:
-    """The chosen letters in Redis' order. Raises ValueError."""
+    """Parse a value of notify-keyspace-events into its letters in Redis' order. Raises ValueError."""
     if "m" in text:
         raise ValueError("m is not supported: reads cause no events")
     if not set(text) <= set(f"A{_LETTERS}"):
@@ -53,7 +53,7 @@ def format_event_classes(classes: str) -> str:
 
 
 def channel_prefixes(classes: str) -> list[bytes]:
-    """How the channels begin on which events of these classes are published, if any are."""
+    """Return the prefixes of the channels that get events under this notify-keyspace-events value."""
     prefixes = {"K": b"__keyspace@", "E": b"__keyevent@"}
     has_events = not set(classes) <= prefixes.keys()
     return [prefix for letter, prefix in prefixes.items() if has_events and letter in classes]

@@ -1,8 +1,9 @@
 """``LineClient``: sends a request to a node's client port, and reads the reply line by line.
 
-The manager, the test cluster, the container's health check and a joining node all ask through it.
-Each opens the connection itself, because each trusts other certificates. It never retries, and follows
-no redirect. Commands on data go through the client library, which a node may not import.
+The manager, the test cluster, the container's health check and a joining node all use it. Each
+opens the connection itself, because they trust different certificates. ``LineClient`` never
+retries, and follows no redirect. Commands on data go through the client library instead, which a
+node may not import.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class LineClient:
 
     @property
     def has_unread_bytes(self) -> bool:
-        """Whether more has arrived than the lines that were read."""
+        """Whether bytes have been received beyond the lines that were read."""
         return bool(self._unread)
 
     def ask(self, command: str) -> bytes:

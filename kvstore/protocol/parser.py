@@ -1,11 +1,11 @@
 """The base class and helpers shared by the RESP and plain-text parsers.
 
-A *parser* is fed whatever a socket gave, and hands out what is complete. The result is the same
-however the network cut the bytes into pieces. It holds at most one request (or reply) and the last
-piece fed.
+A *parser* is fed the bytes from a socket as they arrive, and returns the requests or replies that
+are complete. The result is the same however the network cut the bytes into pieces. A parser buffers
+at most one incomplete request (or reply) and the last piece that it was fed.
 
-No I/O. Read on in ``kvstore/commands/request_parser.py``, ``kvstore/protocol/resp.py`` and
-``kvstore/commands/text_protocol.py``.
+This module does no I/O. Read on in ``kvstore/commands/request_parser.py``,
+``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py``.
 """
 
 from __future__ import annotations
@@ -22,24 +22,26 @@ ParsedRequest = list[bytes] | KVError
 class Parser:
     """Base class of the incremental parsers: buffers the bytes that are not parsed yet.
 
-    They are joined only when that can complete something. So a value that arrives in a thousand
-    pieces is copied twice, not a thousand times.
+    New pieces are joined to the buffer only when they may complete a request. So a value that
+    arrives in a thousand pieces is copied twice, not a thousand times.
     """
 
     def __init__(self) -> None:
-        # Set after a fault that leaves no way to find what comes next. Later bytes are dropped.
+        # Set after an error from which the parser can't find the next request. Later bytes are
+        # dropped.
         self.broken = False
         self._buffer = b""
-        self._tail = bytearray()  # fed after ``_buffer``; empty if that is
+        # The bytes that were fed after ``_buffer``. This is empty whenever ``_buffer`` is.
+        self._tail = bytearray()
         self._tail_has_newline = False
-        # When to retry an incomplete request: once this many bytes are buffered. 0 means: once they
-        # hold a newline, or exceed ``_line_bytes_max``.
+        # An incomplete request is parsed again once this many bytes are buffered. If this is 0, it
+        # is parsed again once a newline arrives or the buffer exceeds ``_line_bytes_max``.
         self._bytes_needed = 0
         self._line_bytes_max = LINE_BYTES_MAX
 
     @property
     def unread_bytes(self) -> int:
-        """How much was fed and is not parsed yet."""
+        """The number of bytes that were fed and are not parsed yet."""
         return len(self._buffer) + len(self._tail)
 
     @property
@@ -58,7 +60,7 @@ class Parser:
             self._tail_has_newline = self._tail_has_newline or b"\n" in data
 
     def _join_buffer(self) -> bytes:
-        """All bytes that are not parsed; none if parsing them again would lead nowhere yet."""
+        """Return all unparsed bytes, or b"" if too little has arrived to be worth parsing again."""
         if self._tail:
             unread = len(self._buffer) + len(self._tail)
             if self._bytes_needed:
@@ -85,7 +87,7 @@ _SHORT_ESCAPES: Final = {
     ord('"'): b'\\"',
     ord("\\"): b"\\\\",
 }
-# How each byte is shown.
+# The escaped form of each byte, for ``quoted``.
 _BYTE_REPRS: Final = tuple(
     _SHORT_ESCAPES.get(byte) or (bytes([byte]) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte)
     for byte in range(256)

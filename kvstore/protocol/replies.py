@@ -21,7 +21,7 @@ Argv = Sequence[bytes]
 
 
 class SimpleString(str):
-    """A RESP simple string (``+OK``); anything longer or binary is ``bytes``."""
+    """A RESP simple string (``+OK``). Bulk strings are ``bytes`` instead."""
 
     __slots__ = ()
 
@@ -34,7 +34,8 @@ class Verbatim(str):
 
 OK: Final = SimpleString("OK")
 
-# Further replies are built only after this much is sent: a short pipeline can ask for gigabytes.
+# Once a pipeline's replies reach this size, they are sent before more are built. A short pipeline
+# can ask for gigabytes.
 REPLIES_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -52,7 +53,7 @@ class Double(float):
 
 
 class SetReply(list["Reply"]):
-    """A list of which the order means nothing: a set in RESP3."""
+    """A list whose order has no meaning. RESP3 encodes it as a set."""
 
 
 class Pairs(list[tuple["Reply", "Reply"]]):
@@ -65,7 +66,7 @@ class Pairs(list[tuple["Reply", "Reply"]]):
 
 
 class MapReply(list[tuple[bytes, "Reply"]]):
-    """Keys with their values: a map in RESP3, and a list of pairs in RESP2. A key may come again."""
+    """Keys with their values: a map in RESP3, and a list of pairs in RESP2. Keys may repeat."""
 
     __slots__ = ()
 
@@ -73,13 +74,15 @@ class MapReply(list[tuple[bytes, "Reply"]]):
 class ChunkedBytes(list[bytes]):
     """A long value or encoded reply, as consecutive chunks.
 
-    To join them would take a while, and memory for each client that reads them.
+    The chunks are not joined, because that would take time, and a copy for each client that reads
+    them.
     """
 
     __slots__ = ()
 
 
-Encoded = bytes | ChunkedBytes  # whole replies as they are sent: a push may come after them
+# One or more complete replies in wire format. A push message can safely follow them.
+Encoded = bytes | ChunkedBytes
 
 
 def join_encoded(replies: Iterable[Encoded]) -> bytes:
@@ -87,25 +90,25 @@ def join_encoded(replies: Iterable[Encoded]) -> bytes:
 
 
 class LazyReply:
-    """A long reply that is built when it is sent, so that others do not wait for the store."""
+    """A long reply that is built only when it is sent, so that the store lock is not held for it."""
 
     __slots__ = ("make",)
 
     def __init__(self, make: Callable[[], Reply]) -> None:
-        self.make = make  # raises nothing
+        self.make = make  # must not raise
 
 
 class ChunkedList:
-    """A long list as chunks of the same list type, built while it is sent.
+    """A long list reply, as an iterator of shorter lists that are built while the reply is sent.
 
-    A million elements at once would stall all other threads: Python holds the GIL while it joins or
-    frees them.
+    A single list of a million elements would stall all other threads, because Python holds the GIL
+    while it joins or frees the elements.
     """
 
     __slots__ = ("lists",)
 
     def __init__(self, lists: Iterator[Reply]) -> None:
-        self.lists = lists  # at least one
+        self.lists = lists  # yields at least one list; all have the same type
 
 
 class NullArray:
@@ -127,12 +130,13 @@ class DeduplicatedReply:
 
 @dataclass(frozen=True, slots=True)
 class EncodedReply:
-    """A reply in the bytes of its client's protocol, as scripts make them."""
+    """A reply that is already encoded in its client's protocol. Scripts produce these."""
 
     data: bytes
 
 
-# bytes: bulk string. None: null. An error may stand inside a list (one command of a batch).
+# ``bytes`` is a bulk string, and None is null. A list may contain an error, as the reply to EXEC
+# does if one command fails.
 Reply = (
     SimpleString
     | Verbatim
@@ -152,7 +156,7 @@ Reply = (
 
 
 def concatenated(rows: Iterable[Iterable[_Item]]) -> list[_Item]:
-    """The elements of all rows in one list, without a step in Python for each."""
+    """Concatenate all rows into one list, without a Python-level loop over the elements."""
     return reduce(iadd, rows, [])
 
 
@@ -161,14 +165,15 @@ def concatenated(rows: Iterable[Iterable[_Item]]) -> list[_Item]:
 _WITHOUT_VALUE: Final = frozenset((int, SimpleString, type(None), Double))
 _STRINGS: Final = frozenset((bytes, type(None)))
 ARRAY_TYPES: Final = frozenset((list, tuple))  # these exact types are arrays in both protocols
-# From this many elements on, a few passes in C are faster than a call in Python for each.
+# From this many elements on, a few passes in C are faster than a Python call for each element.
 BULK_ITEMS_MIN: Final = 6
 
 
 def reply_size_bytes(reply: Reply) -> int:
-    """The size of the values in a reply. The rest is never large, and does not count.
+    """Return the total size of the strings in a reply. Numbers and framing don't count.
 
-    Sessions keep a reply or not by this size, so all versions must compute the same.
+    This size decides whether a session caches the reply, which is replicated state. So all versions
+    must compute the same size.
     """
     if type(reply) in _WITHOUT_VALUE:
         return 0
@@ -195,7 +200,9 @@ def _items_size_bytes(items: Collection[Any]) -> int:
         return 0
     if types <= ARRAY_TYPES:
         flat = concatenated(items)
-        if {*map(len, items)} == {2}:  # each half of a pair has a type of its own, such as a score
+        # In pairs such as (member, score), each column has one type, so measure the columns
+        # separately.
+        if {*map(len, items)} == {2}:
             return _items_size_bytes(flat[::2]) + _items_size_bytes(flat[1::2])
         return _items_size_bytes(flat)
     return sum(map(reply_size_bytes, items))
@@ -213,10 +220,10 @@ def result_size_bytes(result: tuple[Reply, int]) -> int:
 
 
 def without_traceback(error: _Error) -> _Error:
-    """Make a caught error safe to keep as a value, such as a reply.
+    """Remove the traceback from a caught error, so that it can be kept as a value such as a reply.
 
-    Its traceback refers to the frames that keep it. That reference cycle would hold their requests
-    in memory until the garbage collector runs, beyond ``--max-memory``.
+    The traceback refers to the frames that hold the error. That reference cycle would keep their
+    requests in memory, beyond ``--max-memory``, until the garbage collector runs.
     """
     error.__traceback__ = error.__context__ = error.__cause__ = None
     return error

@@ -1,9 +1,11 @@
 """RESP parsing and encoding, for servers and clients.
 
-Requests follow Redis 7.0's ``readQueryFromClient``, inline requests and the texts of its errors
-included. Replies are written in RESP2 or RESP3, as the client chose by HELLO, and read in either.
+Request parsing follows Redis 7.0's ``readQueryFromClient``, including inline requests and the error
+texts. Replies are encoded in RESP2 or RESP3, as the client chose with HELLO. The reply parser reads
+both.
 
-No I/O. Servers use it through ``kvstore/commands/request_parser.py``, the client library by itself.
+This module does no I/O. Servers use it through ``kvstore/commands/request_parser.py``, and the
+client library uses it directly.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ from kvstore.protocol.replies import (
     result_size_bytes,
 )
 
-# Redis' default proto-max-bulk-len: a larger claim is a broken client, not a large request.
+# Redis' default proto-max-bulk-len. A client that announces a longer string is taken to be broken.
 _BULK_BYTES_MAX: Final = 512 * 1024 * 1024
 _INT32_MAX: Final = 2**31 - 1
 _CRLF: Final = b"\r\n"
@@ -79,7 +81,7 @@ def _find_header_end(buffer: bytes, at: int, what: str) -> int:
 
 # ---- Requests ----------------------------------------------------------------------------------
 
-_ARGC_ALWAYS_ALLOWED: Final = 1024  # whatever the limit on a request's size is
+_ARGC_ALWAYS_ALLOWED: Final = 1024  # this many arguments pass under any size limit
 # The array headers that the fast scanner (``_scan_short_requests``) knows; see also BULK_HEADER.
 _ARGC = {b"*%d" % argc: argc for argc in range(1, _ARGC_ALWAYS_ALLOWED + 1)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
@@ -94,27 +96,28 @@ class RequestScanner:
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
         self.bytes_needed = 0
-        self._request_start = 0  # in the buffer of the last ``scan``
-        # The request that has begun: its arguments so far, how many are missing, the length of the
-        # next one (-1: its header has not come), and the bytes that the request had on the wire.
+        self._request_start = 0  # the current request's offset in the scanned buffer
+        # The state of a partial request: its arguments so far, how many are missing, the length of
+        # the next one (-1 until its header has arrived), and the request's size on the wire so far.
         self._argv: list[bytes] = []
         self._missing = 0
         self._bulk_bytes = -1
         self._request_bytes = 0
 
     def set_limit(self, request_bytes_max: int, advice: str) -> None:
-        """Change the size limit, also for a request that has begun. ``advice`` ends its error."""
+        """Change the size limit, also for a partial request. ``advice`` is added to the error text."""
         self._advice = advice or SPLIT_REQUEST_ADVICE
         self.line_bytes_max = min(LINE_BYTES_MAX, request_bytes_max)
         self._request_bytes_max = request_bytes_max
-        # A two-byte argument is 8 bytes on the wire and 43 in memory. Without a bound on their
-        # number a request could take many times its size.
+        # Limit the number of arguments too. A two-byte argument takes 8 bytes on the wire but 43 in
+        # memory, so a request could otherwise use many times its size.
         self._argc_max = _ARGC_ALWAYS_ALLOWED + request_bytes_max // 32
 
     def rewind(self) -> int:
-        """Forget the request at which ``scan`` raised; returns its offset in that call's buffer.
+        """Discard the request at which ``scan`` raised, and return its offset in the buffer.
 
-        Valid only if that call had appended an item, so that the request began in its buffer.
+        Use this only if that call had appended at least one request. Only then is it certain that
+        the failed request began in that buffer.
         """
         self._argv, self._missing, self._bulk_bytes = [], 0, -1
         return self._request_start
@@ -124,18 +127,20 @@ class RequestScanner:
         return self._missing > 0
 
     def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
-        """Whether a request has begun, and has announced no more bytes and arguments than these."""
+        """Return whether there is a partial request whose announced size is within these limits."""
         argc = len(self._argv) + self._missing
         return self._missing > 0 and self._request_bytes <= bytes_max and argc <= argc_max
 
     def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
-        """Append the requests in ``buffer`` to ``items``; returns how many bytes they took.
+        """Append the complete requests in ``buffer`` to ``items``, and return the bytes consumed.
 
-        Raises KVError for a fault after which the next request can't be found, and HangUpError.
+        Raises KVError for an error after which the next request can't be found. Raises HangUpError
+        if the input looks like HTTP.
         """
         self.bytes_needed = 0
         at = 0
-        # Only once: to split the rest again after each long argument would not be linear.
+        # Use the fast scanner, which splits the whole buffer, only once. Splitting the rest again
+        # after each long argument would take quadratic time.
         may_split = len(buffer) <= min(_SPLIT_BYTES_MAX, self._request_bytes_max)
         while at < len(buffer):
             start = at
@@ -166,7 +171,7 @@ class RequestScanner:
             raise ProtocolError("Protocol error: invalid multibulk length")
         if argc > self._argc_max:
             raise TooLargeError(f"a request may have {self._argc_max} arguments at most")
-        self._missing = max(argc, 0)  # *0 and *-1 are requests for nothing
+        self._missing = max(argc, 0)  # *0 and *-1 are empty requests, and are skipped
         self._request_bytes = end + 2 - at
         return end + 2
 
@@ -218,7 +223,7 @@ class RequestScanner:
 def scan_complete_requests(buffer: bytes) -> Sequence[list[bytes]]:
     """The requests in ``buffer`` if all are short and complete; else an empty list."""
     if buffer[-2:] != _CRLF:
-        return []  # the last request is not all there
+        return []  # the last request is incomplete
     parts = buffer.split(_CRLF)
     if (commands := parse_fast_path(buffer, parts)) is not None:
         return commands
@@ -227,14 +232,14 @@ def scan_complete_requests(buffer: bytes) -> Sequence[list[bytes]]:
 
 
 def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[list[bytes]]) -> int:
-    """Take the leading requests that are complete, canonical and short; returns how many parts.
+    """Append the leading complete, well-formed requests to ``items``; return the parts consumed.
 
-    ``parts`` is the buffer split at CRLF: one split replaces all the searching. A request is
-    accepted only if each argument's length matches its header. The first request that differs (or
-    holds a CRLF, is long or incomplete) is left to the step-by-step parser, which alone reports
-    errors.
+    ``parts`` is the buffer split at CRLF, which is faster than searching for each line end. A
+    request is accepted only if each argument's length matches its header. The scan stops at the
+    first request that fails this test, for example because an argument contains a CRLF, or that is
+    incomplete. That request is left to the general parser, which alone reports errors.
     """
-    last = len(parts) - 1  # what follows the last CRLF
+    last = len(parts) - 1  # the last part is the text after the last CRLF
     begin = 0
     while True:
         argc = _ARGC.get(parts[begin])
@@ -272,15 +277,16 @@ def encode_request(argv: Sequence[bytes]) -> bytes:
 
 OK_LINE: Final = b"+OK\r\n"
 _SHORT_BYTES_MAX: Final = 64 * 1024
-# A long list is joined this many items at a time, except for items above the size below.
+# A long list is encoded in chunks of this many items. Items above _SHORT_ITEM_BYTES_MAX may get
+# chunks of their own, so that they are not copied.
 _CHUNK_ITEMS: Final = 1000
 _SHORT_ITEM_BYTES_MAX: Final = 1024
 _NULLS: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
 
 
 def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
-    """A reply in RESP2 or RESP3; ``slot`` is that of the request's first key, for MOVED."""
-    # The most frequent ones first.
+    """Encode a reply in RESP2 or RESP3. ``slot`` is the hash slot to report in a MOVED error."""
+    # The most frequent types come first.
     if reply is OK:
         return OK_LINE
     if isinstance(reply, bytes):
@@ -301,8 +307,11 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
 
 
 def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
-    """Encode the results' replies like ``encode_reply``; b"" for errors and large replies."""
-    if results[0][0] is OK and results.count(results[0]) == len(results):  # those of SETs
+    """Encode the replies of these results, if all are short and none is an error.
+
+    Otherwise return b"", and the caller must encode them one by one.
+    """
+    if results[0][0] is OK and results.count(results[0]) == len(results):  # a pipeline of SETs
         return OK_LINE * len(results)
     parts: list[bytes] = []
     left_bytes = _SHORT_BYTES_MAX
@@ -323,7 +332,8 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
             left_bytes -= len(reply.data)
             parts.append(reply.data)
         elif isinstance(reply, (list, dict)):
-            # All are measured before the first is encoded, so that none is encoded in vain.
+            # Measure all replies before encoding the first list, so that no work is wasted if they
+            # turn out to be too large.
             if not is_measured and sum(map(result_size_bytes, results)) > _SHORT_BYTES_MAX:
                 return b""
             is_measured = True
@@ -334,8 +344,8 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
 
 
 def encode_strings(values: Sequence[bytes | None], protocol: int) -> bytes:
-    """Like ``encode_short_replies``, for replies that are bytes or None."""
-    if len(values) == 1 and (value := values[0]) is not None:  # as most often
+    """Encode replies that are bulk strings or nulls. Returns b"" if they are large."""
+    if len(values) == 1 and (value := values[0]) is not None:  # the common case
         return b"$%d\r\n%b\r\n" % (len(value), value) if len(value) <= _SHORT_BYTES_MAX else b""
     if sum(map(len, filter(None, values))) > _SHORT_BYTES_MAX:
         return b""
@@ -346,14 +356,14 @@ def encode_strings(values: Sequence[bytes | None], protocol: int) -> bytes:
 
 
 def encode_push(items: Sequence[Reply], protocol: int) -> bytes:
-    """A message that answers no request. RESP2 has no type for it, and takes an array."""
+    """Encode a push message. RESP2 has no push type, so there it is an array."""
     parts = [b">%d\r\n" % len(items) if protocol == 3 else b"*%d\r\n" % len(items)]
     parts += [encode_reply(item, protocol) for item in items]
     return b"".join(parts)
 
 
 def encode_chunked(reply: Reply, protocol: int = 2) -> ChunkedBytes:
-    """Like ``encode_reply``, but in chunks, so that large values are not copied."""
+    """Encode a reply as a list of chunks, so that large values are not copied."""
     if isinstance(reply, bytes):
         return ChunkedBytes((b"$%d\r\n" % len(reply), reply, _CRLF))
     if isinstance(reply, LazyReply):
@@ -396,7 +406,7 @@ def _is_short_string(reply: Reply) -> bool:
 
 
 def _encode_chunked_list(parts: Iterator[Reply], protocol: int) -> ChunkedBytes:
-    """Encode the chunks as one list, whose length is the sum of their headers."""
+    """Encode several lists as a single one, with one header for their total length."""
     chunks, count, kind = ChunkedBytes((b"",)), 0, b""
     for part in parts:
         data = encode_reply(part, protocol)
@@ -450,17 +460,22 @@ def _encode_aggregate(reply: Sequence[Any], protocol: int, slot: int) -> list[by
 
 # ---- The elements of wide replies, in bulk -------------------------------------------------------
 
-# Elements of one type are encoded as a table with a row for each. A column is one part of every
-# element, such as its header, and is made by one pass in C. A ``bytes`` is the same in each row.
+# Many elements of one type are encoded as a table with one row for each element. A column holds the
+# same part of every element, such as its header, and is built by one pass in C. A column that is a
+# single ``bytes`` has that value in every row.
 _Column = bytes | Sequence[bytes]
 
 _BULK_HEADER_LINES: Final = tuple(header + _CRLF for header in BULK_HEADER.values())  # by length
-_TABLE_ROWS_MAX: Final = 500  # ``bytes.join`` needs 80 bytes for each cell
-_ARRAY_COLUMNS_MAX: Final = 16  # a longer array is faster as a table of its own
+_TABLE_ROWS_MAX: Final = 500  # limits memory: ``bytes.join`` needs 80 bytes per cell
+_ARRAY_COLUMNS_MAX: Final = 16  # longer nested arrays are faster to encode one by one
 
 
 def _encode_items(items: Sequence[Any], protocol: int, slot: int, period: int = 1) -> list[bytes]:
-    """Encode the elements of an aggregate, in pieces. Their types may repeat with a ``period``."""
+    """Encode the elements of an aggregate, and return the result in several pieces.
+
+    ``period`` is the length of the pattern in which the elements' types repeat, such as 2 for the
+    keys and values of a map.
+    """
     if len(items) < BULK_ITEMS_MIN * period:
         return _encode_each(items, protocol, slot)
     pieces = []
@@ -492,7 +507,7 @@ def _encode_each(items: Sequence[Any], protocol: int, slot: int) -> list[bytes]:
 def _interleaved_columns(
     items: Sequence[Any], period: int, protocol: int, slot: int
 ) -> list[_Column]:
-    """The columns of a table that has ``period`` consecutive elements in each row."""
+    """Encode ``items`` as the columns of a table with ``period`` consecutive elements per row."""
     columns = []
     for at in range(period):
         columns += _columns(items[at::period], protocol, slot)
@@ -500,8 +515,8 @@ def _interleaved_columns(
 
 
 def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
-    """The columns of a table that has one element in each row."""
-    if len(items) < BULK_ITEMS_MIN:  # the rest after full tables
+    """Encode ``items`` as the columns of a table, such as headers and values, with one per row."""
+    if len(items) < BULK_ITEMS_MIN:  # too few to gain from columns
         return [_encode_each(items, protocol, slot)]
     if type(items[0]) is bytes:
         return _string_columns(items) or [_encode_each(items, protocol, slot)]
@@ -519,10 +534,13 @@ def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
 
 
 def _string_columns(items: Sequence[Any]) -> list[_Column]:
-    """The columns for two or more bulk strings; none if an element is long or of another type."""
+    """Return the header, value and CRLF columns for two or more bulk strings.
+
+    Returns [] if an element is long or is not ``bytes``.
+    """
     try:
         headers = itemgetter(*map(len, items))(_BULK_HEADER_LINES)
-        b"".join(items)  # the fastest check that all are bytes, now that all are short
+        b"".join(items)  # the fastest way to check that all these short items are bytes
     except (IndexError, TypeError):
         return []
     return [headers, items, _CRLF]
@@ -577,7 +595,7 @@ _ERRORS: Final[dict[str, type[KVError]]] = {
 
 
 def decode_error(line: str) -> KVError:
-    """The error that a line of RESP stands for. MOVED names no node, so its ``node_id`` is empty."""
+    """Convert a RESP error line to an exception. For MOVED, its ``node_id`` is empty."""
     code, _, text = line.partition(" ")
     number, _, rest = text.partition(" ")
     if code == NotPrimaryError.resp_code:
@@ -590,7 +608,7 @@ def decode_error(line: str) -> KVError:
     elif code in _ERRORS:
         return _ERRORS[code](text)
     error = BadRequestError(line)
-    error.resp_code = ""  # the line has it
+    error.resp_code = ""  # the message already begins with the code
     return error
 
 
@@ -613,20 +631,21 @@ _BLOBS: Final = b"$=!"
 class ReplyParser(Parser):
     """Incremental parser of RESP2 and RESP3 replies.
 
-    Errors are replies too, and not raised. Pushes and attributes are dropped: nobody asked for
-    them.
+    Error replies are returned like other replies, not raised. Push messages and attributes are
+    dropped, because they answer no request.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._open: list[_Aggregate] = []  # outermost first
-        self._blob = (0, -1)  # kind and length of the blob whose bytes are awaited, if any
+        self._open: list[_Aggregate] = []  # the incomplete aggregates, outermost first
+        self._blob = (0, -1)  # the type and length of the string being received, if any
         self._fault = ""
 
     def take(self) -> list[Reply]:
-        """All replies that are complete.
+        """Return all complete replies, and remove them from the buffer.
 
-        If the server does not speak RESP: first the replies before that, then ProtocolError.
+        After invalid RESP, the replies before it are still returned. Once none are left, it raises
+        ProtocolError.
         """
         replies: list[Reply] = []
         buffer = self._join_buffer()
@@ -645,7 +664,8 @@ class ReplyParser(Parser):
     def _take_replies(self, buffer: bytes, replies: list[Reply]) -> int:
         self._bytes_needed = 0
         at = 0
-        # Only once, as in ``RequestScanner.scan``. A single reply is found faster without.
+        # Split the buffer at most once, because splitting it repeatedly would take quadratic time.
+        # A short buffer is parsed faster without splitting.
         may_split = len(buffer) > _UNSPLIT_BYTES_MAX
         while at < len(buffer):
             kind, length = self._blob
@@ -676,14 +696,15 @@ class ReplyParser(Parser):
         items, missing = replies, len(parts)
         if self._open:
             inner = self._open[-1]
-            items, missing = inner.items, inner.missing - 1  # the last one closes it
+            # Leave the aggregate's last element to the general path, which closes the aggregate.
+            items, missing = inner.items, inner.missing - 1
         full = len(items) + missing
         taken, last = 0, len(parts) - 1  # the last part has no CRLF
         while taken < last and len(items) < full:
             header = parts[taken]
             length = _SHORT_LENGTHS.get(header)
             if length is not None:
-                # A string with a CRLF is in several parts.
+                # Stop if the string is incomplete, or if it contains a CRLF and so was split.
                 if taken + 1 == last or len(parts[taken + 1]) != length:
                     break
                 items.append(parts[taken + 1])
@@ -757,7 +778,7 @@ def _parse_blob(kind: int, data: bytes) -> Reply:
     if kind == 0x24:  # "$"
         return data
     text = data.decode("utf-8", "backslashreplace")
-    return decode_error(text) if kind == 0x21 else Verbatim(text[4:])  # "!"; "=" with "txt:"
+    return decode_error(text) if kind == 0x21 else Verbatim(text[4:])  # 0x21 is "!"
 
 
 def _parse_scalar(kind: int, text: bytes) -> Reply:

@@ -1,10 +1,12 @@
-"""A reply as JSON, for ``POST /command``.
+"""Converts a RESP reply to JSON, for ``POST /command``.
 
-``{"status": "OK", "value": ...}`` or ``{"status": "ERROR", "code": ..., "message": ...}``; an error within a
-list has the second form too. Stored values are text, even if they are JSON themselves: browsers would
-change its numbers. Text has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
+The result is ``{"status": "OK", "value": ...}`` or ``{"status": "ERROR", "code": ..., "message":
+...}``. An error within a list has the second form too.
 
-No I/O. A reply may be gigabytes, so it is never here as a whole.
+Stored values become JSON strings, even if they are JSON themselves, because browsers would round
+their numbers. No byte is lost: one that is not valid UTF-8 becomes a lone surrogate (PEP 383).
+
+A reply may be gigabytes long, so it is converted piece by piece. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -26,8 +28,9 @@ class RespToJsonConverter:
 
     def __init__(self) -> None:
         self._line = b""  # an incomplete line
-        self._missing: list[int] = []  # elements of the lists that are open, of the innermost last
-        self._text_bytes = 0  # of a text that has begun, still to come
+        # How many elements each open list still lacks, with the innermost list last.
+        self._missing: list[int] = []
+        self._text_bytes = 0  # how many bytes of the current bulk string are still to come
         self._decoder = _new_decoder("surrogateescape")
         self._parts: list[str] = []
 
@@ -45,7 +48,7 @@ class RespToJsonConverter:
             if end < 0:
                 self._line = data[at:]
                 break
-            if end > at:  # else it is the end of a text
+            if end > at:  # an empty line is the CRLF after a bulk string
                 self._begin_value(data[at : at + 1], data[at + 1 : end])
             at = end + 2
             if self._missing and not self._text_bytes:
@@ -54,9 +57,10 @@ class RespToJsonConverter:
         return text.encode()
 
     def _consume_short_strings(self, data: bytes, at: int) -> int:
-        """Consume a list's complete short strings, except its last; returns the next offset.
+        """Convert a run of complete short strings in the current list, and return the next offset.
 
-        This is five times as fast as the general path.
+        This is five times as fast as the general path. The list's last element is left to that
+        path, which closes the list.
         """
         texts: list[str] = []
         for _ in range(self._missing[-1] - 1):

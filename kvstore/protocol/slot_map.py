@@ -1,4 +1,4 @@
-"""The slot map of the store to which this one's keys were migrated."""
+"""The slot map of the store, such as a Redis Cluster, to which this cluster's keys were migrated."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class ShardNode(NamedTuple):
 
     host: str
     port: int
-    id: str = ""  # of a Redis Cluster's node
+    id: str = ""  # the node's id, if it belongs to a Redis Cluster
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"

@@ -21,11 +21,12 @@ class Subcommand:
     bracket are required.
 
     Flags:
+
     ``admin``       is for operators
     ``write``       needs write permission, although its command has no flag ``write``
-    ``node``        concerns this node, while the command's other subcommands go to the store
-    ``blocking``    is an exception to its command's flag ``on_loop``
-    ``allow_oom``   counts as if its command had the flag ``allow_oom``
+    ``node``        is handled by this node, while the command's other subcommands go to the store
+    ``blocking``    may block, so it never runs on the event loop, even if its command is ``on_loop``
+    ``allow_oom``   is allowed while memory or disk is short
     ``unsupported`` exists only in Redis. ACL rules may name it, but a request for it is refused
     """
 
@@ -53,7 +54,7 @@ class SubcommandTable:
         self._subcommands = subcommands
         self.names = tuple(sorted(each.name for each in subcommands))
         assert len(set(self.names)) == len(self.names), f"one of {self.names} is declared twice"
-        # The subcommands that a request may have, by their names in upper case.
+        # The arity of each supported subcommand, by its name in upper case.
         self.arities = {
             each.name.encode(): each.arity
             for each in subcommands

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 
 class WouldBlockError(Exception):
-    """A command would have to wait, but runs on the event loop. Raised before it has any effect.
+    """A command would have to wait, but is running on the event loop.
 
-    No client sees this: its thread runs the command again.
+    It is raised before the command has any effect. The client never sees it, because the command is
+    then run again on the client's own thread.
     """
