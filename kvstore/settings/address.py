@@ -7,8 +7,8 @@ from ipaddress import IPv6Address
 from typing import Final, NamedTuple
 
 PORT_MAX: Final = 65535
-# The resolver refuses names with a part that is empty or longer than 63. Members must not have such
-# names.
+# The resolver refuses a host name with a label that is empty or longer than 63 characters, so no
+# member may have such a name.
 _HOST_NAME: Final = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?")
 
 
@@ -23,7 +23,7 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """``HOST:PORT`` or ``[IPv6]:PORT``; ValueError for anything else."""
+        """Parse ``HOST:PORT`` or ``[IPv6]:PORT``. Raises ValueError for anything else."""
         host, _, port = text.strip().rpartition(":")
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
@@ -35,7 +35,7 @@ class Address(NamedTuple):
 
 
 def parse_host(text: str) -> str:
-    """A host's name or address. Raises ValueError."""
+    """Validate and return a host name or IP address. Raises ValueError."""
     if ":" in text:
         try:
             IPv6Address(text)
@@ -47,7 +47,7 @@ def parse_host(text: str) -> str:
 
 
 def parse_port(text: str) -> int:
-    """A port that can be dialled. Raises ValueError."""
+    """Parse a port number from 1 to 65535. Raises ValueError."""
     if not re.fullmatch(r"[0-9]{1,5}", text) or not 1 <= int(text) <= PORT_MAX:
         raise ValueError(f"expected a port from 1 to {PORT_MAX}")
     return int(text)

@@ -1,11 +1,17 @@
-"""The variables, files and volume of Bitnami's images, translated into Redis' directives.
+"""Translates the variables, files and volume of Bitnami's images into Redis' directives.
 
-Rule 1: as there, a mounted redis.conf replaces the variables, and the command line wins over both.
-Rule 2: a node that has its data in the image's own directory stays there. Before 0.10.0 it did not
-know Bitnami's volume.
-Rule 3: a node does not begin empty in one of these two places while the other has data.
+A node's data can be in Bitnami's volume, or in this image's own data directory.
 
-``kvstore/settings/container.py`` has the passwords and the extra flags, which other images share.
+Rule 1: as in Bitnami's images, a mounted redis.conf replaces the variables, and the command line
+wins over both.
+
+Rule 2: a node that already has its data in the image's own directory keeps using it. Versions
+before 0.10.0 always put it there.
+
+Rule 3: a node never starts empty in one of these two directories while the other has data.
+
+``kvstore/settings/container.py`` handles the variables for passwords and extra flags, which other
+images have too.
 """
 
 from __future__ import annotations
@@ -27,9 +33,9 @@ from raft.storage.wal_format import IDENTITY_NAME
 ROOT = Path("/")
 PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
 _REDIS_FILES: Final = ("*.rdb", "*.aof", "appendonlydir/*")
-_LOADED_FILES: Final = ("dump.rdb", "appendonly.aof", "appendonlydir/*")  # by default
+_LOADED_FILES: Final = ("dump.rdb", "appendonly.aof", "appendonlydir/*")  # Redis' default names
 _STORES: Final = (IDENTITY_NAME, f"kv-stores/*/{IDENTITY_NAME}")
-# The directive that takes a variable's value as it is.
+# For each variable suffix, the directive that takes the variable's value unchanged.
 _DIRECTIVES: Final = {
     "PORT_NUMBER": "port",
     "AOF_ENABLED": "appendonly",
@@ -44,7 +50,8 @@ _TLS_DIRECTIVES: Final = {
     "TLS_CA_FILE": "tls-ca-cert-file",
     "TLS_AUTH_CLIENTS": "tls-auth-clients",
 }
-# A node with flags of its own is refused with these, because they protect it.
+# These directives secure a node. If the node is started with our own flags and so can't apply them,
+# it refuses to start instead of ignoring them.
 PROTECTIVE_DIRECTIVES: Final = ("aclfile", "rename-command", "tls-port")
 
 
@@ -53,7 +60,11 @@ def is_yes(text: str) -> bool:
 
 
 def variable(environ: Mapping[str, str], suffix: str) -> tuple[str, str]:
-    """The name and value of REDIS_SUFFIX or the like, also from its ``_FILE``. Raises ConfigError."""
+    """Return the name and value of the variable ``REDIS_<suffix>``, or ("", "") if it is unset.
+
+    The prefixes of the other PRODUCTS count too. A variable whose name ends in ``_FILE`` names a
+    file with the value. Raises ConfigError if that file can't be read.
+    """
     for name in (f"{product}_{suffix}" for product in PRODUCTS):
         if path := environ.get(f"{name}_FILE"):
             try:
@@ -68,9 +79,9 @@ def variable(environ: Mapping[str, str], suffix: str) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class BitnamiSettings:
-    """What Bitnami's image would have made of this container."""
+    """The configuration that Bitnami's image would derive from this container's environment."""
 
-    data_dir: Path  # unless a directive or flag names another
+    data_dir: Path  # a directive or flag can override this
     directives: list[Directive]
     warnings: list[str]
 
@@ -114,9 +125,11 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
 
 
 def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
-    """Whether a directive counts for a node that may have run while such files were not read.
+    """Return whether to apply this directive to a node whose data may be from an older version.
 
-    No line about passwords, users or TLS is skipped, however wrong it is.
+    Older versions don't read Bitnami's files, so the node may have run with lines that this version
+    refuses. Some of those are skipped with a warning, and ``dir`` is ignored. A line about
+    passwords, users or TLS is never skipped, even if it is invalid.
     """
     if directive.name in ("loadmodule", "replicaof", "cluster-enabled", "rename-command"):
         try:
@@ -128,16 +141,17 @@ def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
 
 
 def _choose_directory(volume: Path | None, own_dir: Path) -> tuple[Path, list[str]]:
-    """The data directory, which is Bitnami's or the image's own, and warnings."""
+    """Choose between Bitnami's volume and the image's own directory. Returns it with any warnings."""
     if volume is None or volume.absolute() == own_dir:
         return own_dir, []
-    if os.path.exists(own_dir / IDENTITY_NAME):  # rule 2
+    if os.path.exists(own_dir / IDENTITY_NAME):  # a node that has data here keeps using it
         return own_dir, [
             f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
             f"Unless {own_dir} is a named volume, a new container loses that data. Stop the node, "
             f"and move all files from {own_dir} to {volume}"
         ]
-    # A store comes before Redis' files, so that no later file changes the choice.
+    # This server's own data takes priority over Redis' files, so that a dump that appears later
+    # can't change the choice.
     places = (volume, _STORES), (own_dir, _STORES), (volume, _REDIS_FILES), (own_dir, _LOADED_FILES)
     chosen = next((place for place, patterns in places if _has_any(place, patterns)), volume)
     if chosen == own_dir:
@@ -149,18 +163,19 @@ def _choose_directory(volume: Path | None, own_dir: Path) -> tuple[Path, list[st
 
 
 def _find_volume() -> Path | None:
-    """Bitnami's data directory, if a volume holds it."""
+    """Return Bitnami's data directory if it is on a mounted volume, and None otherwise."""
     top = ROOT / "bitnami"
     directories = [top / product.lower() / "data" for product in PRODUCTS]
     mounted = [each for each in directories if any(map(_is_mount_point, (each, each.parent)))]
     if not mounted and _is_mount_point(top):
-        # A new volume gets all of them from the image, so the one with files comes first.
+        # Docker copies all these directories from the image into a new volume, so prefer the one
+        # that has files.
         mounted = sorted(directories, key=lambda each: not any(each.glob("*")))
     return next(iter(mounted), None)
 
 
 def _is_mount_point(path: Path) -> bool:
-    """``os.path.ismount`` alone misses a bind mount within one file system."""
+    """Return whether ``path`` is a mount point, even a bind mount that ``os.path.ismount`` misses."""
     with suppress(OSError):
         pattern = rb"(?m)^(\S+ ){4}%s " % re.escape(os.fsencode(path))  # proc_pid_mountinfo(5)
         if re.search(pattern, Path("/proc/self/mountinfo").read_bytes()):
@@ -183,7 +198,10 @@ def _mounted(pattern: str) -> Path | None:
 def _plain_directives(
     environ: Mapping[str, str], directives: Mapping[str, str]
 ) -> Iterator[Directive]:
-    """The directives that take a variable's value as it is. ``directives`` has them by its suffix."""
+    """Yield a directive for each variable that is set, with the variable's value.
+
+    ``directives`` maps the suffixes of the variables to the names of the directives.
+    """
     for suffix, directive in directives.items():
         name, value = variable(environ, suffix)
         if value:

@@ -17,11 +17,11 @@ class BufferLimit(NamedTuple):
     """An output buffer limit. 0 bytes means no limit."""
 
     hard_bytes: int
-    soft_bytes: int = 0  # may be exceeded continuously for ``soft_s``
+    soft_bytes: int = 0  # may be exceeded for up to ``soft_s`` seconds in a row
     soft_s: int = 0
 
 
-BufferLimits = Mapping[str, BufferLimit]  # by class
+BufferLimits = Mapping[str, BufferLimit]  # by client class: normal, slave or pubsub
 
 
 def parse_limits(text: bytes) -> BufferLimits:

@@ -11,9 +11,10 @@ MOUNT_POINT: Final = Path("/sys/fs/cgroup")
 
 
 def cgroup_directories(controller: str, membership: Path, mount_point: Path) -> Iterator[Path]:
-    """The directories of this process's cgroup and its ancestors, for cgroup v1 and v2.
+    """Yield the directories of this process's cgroup and its ancestors, for cgroup v1 and v2.
 
-    Some may not exist: a container can see the host's name for its cgroup, which is mounted as the root.
+    Some of them may not exist. A container can see the host's path for its cgroup, although that
+    cgroup is mounted as the root.
     """
     try:
         lines = membership.read_text(encoding="utf-8", errors="surrogateescape").splitlines()

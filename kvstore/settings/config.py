@@ -1,11 +1,12 @@
-"""``Settings``: one row for each setting, with its names, type, default, scope and what applies it.
+"""``Settings``: the table of all settings, with each one's names, type, default and scope.
 
-Flags, variables, the TOML file, Redis' directives, CONFIG and the manual's tables derive from these
-rows. ``kvstore/settings/rows.py`` explains a row, and ``kvstore/settings/parsing.py`` fills them.
+Each field of ``Settings`` declares one *row* of that table. Flags, environment variables, the TOML
+file, Redis' directives, CONFIG and the manual's tables are all derived from the rows.
+``kvstore/settings/rows.py`` explains a row, and ``kvstore/settings/parsing.py`` reads the values.
 
-To add a setting, add its row, and check it against other settings in
-``kvstore/settings/validation.py``. A setting of Redis that needs no flag is declared with
-``directive``.
+To add a setting, add its field here, and check it against other settings in
+``kvstore/settings/validation.py``. Declare it with ``directive`` if it is a Redis setting that
+needs no flag.
 """
 
 from __future__ import annotations
@@ -48,27 +49,30 @@ LogFormat = Literal["text", "json"]
 
 MEMORY_POLICIES: Final[tuple[MemoryPolicy, ...]] = get_args(MemoryPolicy)
 
-# The exit statuses of a server that no restart can help. A manager must not start it again and
-# again.
-EXIT_CONFIG: Final = 78  # its data, its name or its cluster is wrong; EX_CONFIG in sysexits.h
-EXIT_REMOVED: Final = 79  # it was removed from its cluster
+# The exit statuses for problems that a restart can't fix. A process manager must not keep
+# restarting the server after them.
+EXIT_CONFIG: Final = 78  # wrong data, name or cluster; EX_CONFIG in sysexits.h
+EXIT_REMOVED: Final = 79  # the node was removed from its cluster
 
-PEER_PORT_OFFSET: Final = 10_000  # as Redis Cluster's bus port
+PEER_PORT_OFFSET: Final = 10_000  # the same offset as Redis Cluster's bus port
 LOCAL_PORTS: Final = (6379, 6380, 6381)  # where a node without --join looks for its cluster
-# One request becomes one entry, and one frame between nodes has to carry it.
+# The allowed range of --max-request-bytes. A request must fit into one log entry, and into one
+# frame between nodes.
 REQUEST_BYTES_RANGE: Final = (1024, 64 * 1024**2)
 LOG_BYTES_MIN: Final = 1024**2
 LOG_BYTES: Final = 64 * 1024**2
-WITNESS_LOG_BYTES: Final = 1024**3  # it has to bridge the time in which a full node is down
+# A witness keeps a longer log, because it must cover the time for which a data node is down.
+WITNESS_LOG_BYTES: Final = 1024**3
 EVERY_INTERFACE: Final = ("0.0.0.0", "::")
-# Of --unix-socket. To connect takes the right to write: the node's user has it, and the file's group.
+# The default permissions of --unix-socket. Connecting needs write permission, which this gives to
+# the node's user and the file's group.
 SOCKET_MODE: Final = 0o660
-MEMORY_DIR: Final = Path("/dev/shm")  # Linux' file system without a disk
-# So that a secondary can miss one heartbeat without standing for election.
+MEMORY_DIR: Final = Path("/dev/shm")  # Linux's memory-backed file system
+# With two heartbeats, a secondary can miss one without starting an election.
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN: Final = 2
 SILENCE_S_MAX: Final = 12 * 3600
-SLOW_COMMANDS_MAX: Final = 100_000  # each takes up to four kilobytes
-# Python's number for each value of ``log_level``.
+SLOW_COMMANDS_MAX: Final = 100_000  # each slow log entry takes up to 4 KiB
+# The level in Python's ``logging`` for each value of ``log_level``.
 LOG_LEVELS: Final = {
     "debug": 10,
     "verbose": 15,
@@ -90,34 +94,38 @@ class OwnAddressUnknownError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class RawValue:
-    """The text of a setting, and where it was read, as errors name it."""
+    """The unparsed text of a setting, and where it came from, for error messages."""
 
     text: str
     origin: str
 
 
 class Mistake(str):
-    """The warning about a wrong setting with which a node starts all the same."""
+    """A warning about a wrong setting. The node still starts, but --check-config fails."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class RedisOptions:
-    """What a redis.conf, or the variables of Redis' images, set beyond our own flags."""
+    """The options from a redis.conf, or from Redis images' variables, that have no flag here."""
 
-    is_given: bool = False  # the node was started as a Redis is
-    is_single_node: bool = False  # and no setting names a cluster
-    password: str = field(default="", repr=False)  # of the user ``default``
+    is_given: bool = False  # the node was started with Redis' command line or configuration
+    is_single_node: bool = False  # it was, and no setting names a cluster
+    password: str = field(default="", repr=False)  # requirepass
     is_protected: bool = True  # False: users without a password may come from any host
-    users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)  # origin, words
+    # Each ``user`` directive, as where it was read and its words.
+    users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)
     data_files: RedisDataFiles | None = None  # see ``Settings.redis_files``
-    more_hosts: tuple[str, ...] = ()  # of ``bind``, for clients only; after a dash, optional
+    # Further addresses from ``bind``, which serve only clients. A leading dash marks an optional
+    # one.
+    more_hosts: tuple[str, ...] = ()
     socket_group: str = ""
     disabled_commands: tuple[str, ...] = ()
-    ignored: Mapping[str, str] = field(default_factory=dict, hash=False)  # read back by CONFIG GET
-    unneeded: tuple[str, ...] = ()  # the directives without effect
-    warnings: tuple[str, ...] = ()  # those of the type ``Mistake`` fail --check-config
+    # The values of directives that have no effect. They are kept so that CONFIG GET returns them.
+    ignored: Mapping[str, str] = field(default_factory=dict, hash=False)
+    unneeded: tuple[str, ...] = ()  # the names of the directives that have no effect
+    warnings: tuple[str, ...] = ()  # any ``Mistake`` among them fails --check-config
 
 
 def _check_clients(settings: Settings, count: int) -> None:
@@ -161,7 +169,7 @@ class Settings:
         "to this machine; for a learner without --host, the address by which it reaches --join",
         redis="replica-announce-ip",
     )
-    # 0, only from a redis.conf: clients use ``unix_socket``.
+    # Only a redis.conf can set this to 0. Clients then connect through ``unix_socket``.
     port: int = flag("port", types.PORT, "Port for clients.", "6379", redis="port")
     peer_port: int = flag(
         "peer-port",
@@ -201,7 +209,7 @@ class Settings:
         "Name of the master for clients that use Redis Sentinel. The same on every node.",
         "mymaster",
     )
-    # With ``in_memory`` it is in a file system without a disk.
+    # With ``in_memory``, this is a directory under MEMORY_DIR.
     data_dir: Path = flag(
         "data-dir",
         types.DIRECTORY,
@@ -233,7 +241,7 @@ class Settings:
         "--primary, with the same number on every node. It has no effect once there is a cluster.",
         unset=0,
     )
-    # Never its own address.
+    # This node's own address is removed from the list.
     join: tuple[Address, ...] = flag(
         "join",
         types.ADDRESSES,
@@ -418,7 +426,7 @@ class Settings:
         check=_check_clients,
         group="Limits (64MiB, 64mb and 67108864 are the same size)",
     )
-    # Requested: see ``Proposer.add_databases``.
+    # The number that this node asks for. The cluster may have more: see ``Proposer.add_databases``.
     databases: int = flag(
         "databases",
         types.COUNT,
@@ -479,7 +487,7 @@ class Settings:
         "Directory for scheduled backups.",
         derived="backups, next to the data directory, or inside it if only that is writable",
     )
-    # Empty: none. It may hold secrets, so no client may see it.
+    # Empty if there is no command. It may contain secrets, so it is never shown to clients.
     backup_command: tuple[str, ...] = flag(
         "backup-command",
         types.COMMAND,
@@ -495,7 +503,8 @@ class Settings:
         "Kill that command and its children after this time. It is then retried.",
         "1h",
     )
-    # 0: it is not kept; None: as long as the backups, if space allows.
+    # 0 means that the log is not kept. None means that it is kept as long as the backups, if space
+    # allows.
     backup_log_s: float | None = flag(
         "backup-log",
         types.TIME_OR_NO,
@@ -539,9 +548,9 @@ class Settings:
 
     # ---- Redis' settings that have no flag ----
 
-    # For clients without subscriptions; 0: none.
+    # Clients without subscriptions are disconnected after this idle time. 0 means never.
     idle_s_max: int = directive("timeout", _SECONDS, "0", Scope.CLUSTER)
-    # The idle time before TCP keepalive probes; 0: hours.
+    # The idle time before TCP keepalive probes. With 0, a dead host is dropped after SILENCE_S_MAX.
     keepalive_s: int = directive("tcp-keepalive", _SECONDS, str(KEEPALIVE_S), Scope.CLUSTER)
     buffer_limits: BufferLimits = directive(
         "client-output-buffer-limit",
@@ -549,7 +558,7 @@ class Settings:
         "normal 0 0 0 slave 256mb 0 0 pubsub 32mb 0 0",
         Scope.CLUSTER,
     )
-    # -1: nothing is logged.
+    # -1 turns the slow log off.
     slow_us_min: int = directive(
         "slowlog-log-slower-than",
         types.integer(-1),
@@ -564,7 +573,7 @@ class Settings:
         Scope.CLUSTER,
         apply="_apply_slow_log",
     )
-    # 0: no spikes are counted.
+    # 0 turns the latency monitor off.
     spike_ms_min: int = directive(
         "latency-monitor-threshold",
         types.integer(),
@@ -579,7 +588,8 @@ class Settings:
         Scope.CLUSTER,
         apply="_apply_tracking_limit",
     )
-    # No client gets BUSY here, but a higher value extends the time limit of scripts; 0: no limit.
+    # Clients never get BUSY during a script here, but a higher value extends the scripts' time
+    # limit. 0 removes that limit.
     busy_ms: int = directive(
         "busy-reply-threshold", types.integer(), "5000", Scope.CLUSTER, apply="_apply_script_limit"
     )
@@ -604,14 +614,15 @@ class Settings:
 
     # ---- Derived from the rows ----
 
-    may_be_renamed: bool  # ``node_id`` was derived from an address, which may have changed
+    may_be_renamed: bool  # ``node_id`` is derived from an address, which can change
     join_is_given: bool  # False: ``join`` has the default addresses
-    # Where each setting was read that is not left at its default, by its name: --max-memory, KV_MAX_MEMORY, or a
-    # line of the file.
+    # For each setting that was given, by name, where it came from: a flag such as --max-memory, a
+    # variable such as KV_MAX_MEMORY, or a line of the file.
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
-    # The flags, and the variables as flags. A value that may hold a secret is left out.
+    # The settings from flags and environment variables, all written as flags. Values that may
+    # contain a secret are left out.
     flags: tuple[str, ...] = field(default=(), compare=False)
-    follows_in_join: bool = False  # --join names this node, but another one first
+    follows_in_join: bool = False  # --join lists this node, but not in first place
     redis: RedisOptions = RedisOptions()
 
     def with_warnings(self, *warnings: str) -> Settings:
@@ -655,6 +666,6 @@ class Settings:
 
 
 ROWS: Final = rows_of(Settings)
-SETTINGS: Final = tuple(row for row in ROWS if row.help)  # those that have a flag
+SETTINGS: Final = tuple(row for row in ROWS if row.help)  # the rows that have a flag
 BY_REDIS_NAME: Final = {row.redis: row for row in ROWS if row.redis}
 GROUPS: Final = {group: tuple(rows) for group, rows in groupby(SETTINGS, attrgetter("group"))}

@@ -1,10 +1,12 @@
-"""What only the image does: other programs as its command, and the variables of Redis' images.
+"""Behavior specific to the container image: running other programs, and Redis images' variables.
 
-Its entry point is ``kv-store-server DEFAULTS --container``, and the container's command follows.
+The image's entry point is ``kv-store-server DEFAULTS --container``, and the container's command
+follows.
 
-Rule 1: a variable of another image is honored, or gets a refusal or a warning with its cure.
-``kvstore/settings/bitnami.py`` has those that only Bitnami knows.
-Rule 2: a password stays where the user put it: it goes into no argument, file or error.
+Rule 1: a variable from another Redis image is either honored, or gets an error or a warning that
+says what to do. ``kvstore/settings/bitnami.py`` handles the variables that only Bitnami has.
+
+Rule 2: a password is never copied into a command-line argument, a file or an error message.
 """
 
 from __future__ import annotations
@@ -26,12 +28,12 @@ from kvstore.settings.redis_conf import Directive, read_arguments
 
 MARKER: Final = "--container"
 SERVER: Final = "kv-store-server"
-# With the start scripts of Bitnami's images.
+# The commands that mean "start a Redis", including the start scripts of Bitnami's images.
 REDIS_SERVERS: Final = (
     *("redis-server", "valkey-server", "/run.sh"),
     *(f"/opt/bitnami/scripts/{product.lower()}/run.sh" for product in PRODUCTS),
 )
-EXIT_NOT_FOUND: Final = 127  # as a shell's
+EXIT_NOT_FOUND: Final = 127  # a shell's exit status for "command not found"
 
 _PASSWORDS: Final = (
     *(f"{product}_PASSWORD{suffix}" for product in PRODUCTS for suffix in ("", "_FILE")),
@@ -39,7 +41,7 @@ _PASSWORDS: Final = (
 )
 _ARGUMENTS: Final = ("REDIS_ARGS", *(f"{product}_EXTRA_FLAGS" for product in PRODUCTS))
 _USE_JOIN: Final = "for several nodes, give each --bootstrap-expect and --join"
-# Bitnami's, for a replica.
+# Bitnami's variables for setting up a replica, which this image can't honor.
 _REFUSED: Final = tuple(
     f"{product}_{role}_{name}"
     for product in PRODUCTS
@@ -53,7 +55,10 @@ NO_PASSWORD: Final = (
 
 
 def split_command(argv: Sequence[str]) -> tuple[Sequence[str] | None, Sequence[str]]:
-    """The image's default flags, and the container's command. Outside the image, None and ``argv``."""
+    """Split ``argv`` into the image's default flags and the container's command.
+
+    Outside the image, this returns None and all of ``argv``.
+    """
     if MARKER not in argv:
         return None, argv
     at = argv.index(MARKER)
@@ -62,7 +67,10 @@ def split_command(argv: Sequence[str]) -> tuple[Sequence[str] | None, Sequence[s
 
 
 def exec_other_program(argv: Sequence[str]) -> None:
-    """Become the container's command, if that is no node, but ``kv-proxy`` or ``sh``, for example."""
+    """Exec the container's command if it is another program, such as ``kv-proxy`` or ``sh``.
+
+    Returns if the command is meant to start a node.
+    """
     defaults, command = split_command(argv)
     if defaults is None or not command:
         return
@@ -70,7 +78,8 @@ def exec_other_program(argv: Sequence[str]) -> None:
     is_redis = program in REDIS_SERVERS and (program != "/run.sh" or not os.path.exists(program))
     if program.startswith("-") or program.endswith(".conf") or is_redis:
         return
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and exec keeps that
+    # Python ignores these signals, and the new program would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     with suppress(OSError, ValueError):
         os.execvp(program, [*command])
@@ -93,7 +102,7 @@ def variable_directives(environ: Mapping[str, str]) -> list[Directive]:
 
 
 def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
-    """Add the password, or its waiver, that the variables of other images give. Raises ConfigError."""
+    """Apply the password variables and ALLOW_EMPTY_PASSWORD of other images. Raises ConfigError."""
     for name in _REFUSED:
         if environ.get(name, "").lower() not in ("", "no", "false"):
             raise ConfigError(f"this image can't honor {name}: unset it, and {_USE_JOIN}")
@@ -123,7 +132,8 @@ def _read(source: str, path: Path) -> tuple[str, ...]:
 def check_reachable(settings: Settings) -> Settings:
     """Return the settings, or raise ConfigError if a single node would refuse all remote clients.
 
-    One that listens on loopback may serve its pod, or the host's network, so it only gets a warning.
+    A node that listens only on loopback just gets a warning, because it may be meant to serve its
+    own pod or the host's network.
     """
     redis = settings.redis
     if not settings.port:
@@ -142,7 +152,7 @@ def check_reachable(settings: Settings) -> Settings:
 
 
 def keep_in_foreground(settings: Settings) -> Settings:
-    """Return the settings without ``daemonize`` if the container would end with this process."""
+    """Turn ``daemonize`` off, with a warning, if detaching would end the container."""
     if not (settings.is_daemon and 1 in (os.getpid(), os.getppid())):
         return settings
     warning = "--daemonize: this is not honored: it would end the container. Remove it"

@@ -1,7 +1,8 @@
-"""The one parser of a cluster's endpoints and of the TLS variables, for all tools and the proxy.
+"""Parses a cluster's endpoints and the TLS variables, for all tools and the proxy.
 
-An endpoint is ``HOST[:PORT]`` or ``redis[s]://[USER:PASSWORD@]HOST[:PORT][/DATABASE]``. No error
-repeats a text that may hold a password. ``packaging/client`` ships this file and ``address.py``.
+An endpoint is ``HOST[:PORT]`` or ``redis[s]://[USER:PASSWORD@]HOST[:PORT][/DATABASE]``. Error
+messages never repeat a text that may contain a password. ``packaging/client`` ships this file and
+``address.py``.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from kvstore.settings.address import Address, parse_host
 DEFAULT_PORT: Final = 6379
 ENDPOINTS_VARIABLE: Final = "KV_ENDPOINTS"
 TLS_VARIABLES: Final = ("KV_TLS_CA", "KV_TLS_CERT", "KV_TLS_KEY")  # only the first turns TLS on
-_EMPTY: Final = re.compile(r"(rediss?://)?\s*/?(/0)?")  # as "redis://$UNSET/0" leaves it
+# Matches an endpoint without a host, such as "redis://$HOST/0" if that variable is unset.
+_EMPTY: Final = re.compile(r"(rediss?://)?\s*/?(/0)?")
 
 
 class Endpoint(NamedTuple):
-    """An address, and what else its URL says."""
+    """An address, with the TLS choice, login and database from its URL."""
 
     address: Address
     speaks_tls: bool = False
@@ -38,12 +40,12 @@ def tls_paths(environ: Mapping[str, str]) -> list[Path | None]:
 
 
 def read_endpoints(given: str | Iterable[str], *, is_lenient: bool = False) -> list[Endpoint]:
-    """Parse a list of endpoints, or a text with commas between them. Raises ValueError.
+    """Parse a list of endpoints, or a comma-separated string of them. Raises ValueError.
 
-    ``is_lenient`` is for kv-proxy and ``kvstore.redis``, which read each endpoint as redis-py reads a
-    URL: the host is percent-decoded and not checked. It also skips empty endpoints.
+    ``is_lenient`` is for kv-proxy and ``kvstore.redis``, which read each endpoint as redis-py reads
+    a URL: the host is percent-decoded and not checked. It also skips empty endpoints.
     """
-    # The parts of a URL whose password has a comma must not pass for hosts.
+    # Refuse a URL with a comma in its password. Otherwise the pieces would be taken for host names.
     if isinstance(given, str) and re.search(r"://[^@]*,(?![^@]*://)[^@]*@", given):
         raise ValueError("expected a comma in a password as %2C")
     texts = given.split(",") if isinstance(given, str) else [*given]
@@ -89,7 +91,8 @@ def _parse_url(text: str, is_lenient: bool) -> Endpoint:
         host, port = url.hostname, url.port or DEFAULT_PORT
     except ValueError:
         host = None
-    # After a ? or a # in a password, its beginning would pass for the port.
+    # An unescaped ? or # in a password ends the URL's host part early, so the start of the password
+    # would be taken for the port. An @ in the query or fragment reveals that.
     if not host or url.scheme not in ("redis", "rediss") or "@" in url.query + url.fragment:
         raise ValueError(
             "expected redis://HOST:PORT or rediss://HOST:PORT; in a password write / as %2F, "

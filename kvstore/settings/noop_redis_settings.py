@@ -1,7 +1,8 @@
 """Redis settings that have no effect here.
 
-Applications read, compare and set these at startup. So each has the value closest to what this
-store does. A value can be set and read back unless it would promise something false.
+Applications read, compare and set these at startup. So each has the value that is closest to what
+this store does. A setting can be changed and read back, unless another value would promise behavior
+that this store does not have.
 """
 
 from __future__ import annotations
@@ -163,8 +164,9 @@ FIXED: Final = {
     for name, value in _parse_name_value_pairs(text)
 }
 
-# Directives that CONFIG does not list, and whose effect nothing outside could notice: tuning of older and
-# newer releases and of Valkey, and what only a replica or a Redis Cluster reads.
+# Directives that CONFIG does not list, and that have no effect visible outside the process. They
+# are tuning options of Valkey and of other Redis releases, or concern only replicas or Redis
+# Cluster.
 UNLISTED: Final = """
 appendfsync replica-read-only replica-serve-stale-data tls-cluster tls-replication
 hide-user-data-from-log list-max-ziplist-entries list-max-ziplist-value aof-load-corrupt-tail-max-size
@@ -183,8 +185,9 @@ commandlog-request-larger-than commandlog-large-request-max-len commandlog-reply
 commandlog-large-reply-max-len
 """
 
-# Directives whose effect is missing here: a pattern for the values that ask for nothing, and for all
-# others what happens instead. They get a warning, not a refusal, because 0.9.0 started with them.
+# Directives that this server can't honor. Each has a pattern for its harmless values, and a text
+# that says what happens instead for any other value. Such a value gets a warning instead of an
+# error, because configurations that start under 0.9.0 must keep working.
 NOT_HONORED: Final = {
     name: (harmless, instead)
     for names, harmless, instead in (
@@ -264,7 +267,7 @@ ALIASES: Final = {
         for name in _HAVE_OLDER_NAMES.split()
     },
 }
-# Valkey has two more, which CONFIG does not list.
+# Valkey has two more aliases. They are accepted in a redis.conf, but CONFIG does not list them.
 DIRECTIVE_ALIASES: Final = {
     **ALIASES,
     "commandlog-execution-slower-than": "slowlog-log-slower-than",

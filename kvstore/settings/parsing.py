@@ -2,11 +2,15 @@
 
 Rule 1: later sources win: defaults, then the file (``--config``), then the environment
 (``KV_<NAME>``), then the flags.
-Rule 2: an error names the source, the wrong value and what would be right. It comes before the
-server touches any socket or data. The program prints the ``ConfigError`` and exits with 2.
-Rule 3: Redis' directives make a single node, unless other settings name a cluster.
 
-Called once, on thread ``main``. ``kv_store_server.py`` starts a node from the ``Settings``.
+Rule 2: an error names the source, the wrong value and what would be right. It is raised before the
+server opens any port or changes any data. The program prints the ``ConfigError`` and exits with 2.
+
+Rule 3: a server that is configured with Redis' directives runs as a single node, unless other
+settings name a cluster.
+
+The server calls this once, on thread ``main``. ``kv_store_server.py`` then starts a node from the
+``Settings``.
 """
 
 from __future__ import annotations
@@ -101,10 +105,10 @@ Exit status:
 def parse_settings(
     argv: Sequence[str], environ: Mapping[str, str], stdin: Path | None = None
 ) -> Settings:
-    """The settings of a server that was started with ``argv`` (without the program's name).
+    """Parse the settings of a server that was started with ``argv`` (without the program's name).
 
-    ``stdin`` is the standard input of that server, if it is another process.
-    Raises ConfigError; ``--help`` prints and raises SystemExit(0).
+    If that server is another process, ``stdin`` is the path of its standard input. Raises
+    ConfigError. ``--help`` prints its text and raises SystemExit(0).
     """
     image_flags, argv = container.split_command(argv)
     image = _from_command_line(image_flags) if image_flags else {}
@@ -119,9 +123,12 @@ def parse_settings(
     if path is not None:
         is_redis = is_redis or (path.suffix != ".toml" and is_redis_conf(path))
     elif image and "host" not in flags and not {"advertise-host", *_OF_A_CLUSTER} & {*given}:
-        is_redis = True  # the image's --host would leave this node without an address
+        # Run as a single Redis. Otherwise the image's default --host, which is every interface,
+        # would leave this node without an address to advertise.
+        is_redis = True
     if image and is_redis and path is not None and os.path.isdir(path):
-        # Docker makes a directory for a mounted file that is missing. Redis reads it as an empty file.
+        # Docker creates a directory if a mounted file is missing. Redis reads that as an empty
+        # file, so do the same.
         flags.pop("config", None)
         warning = f"{path} is a directory, so it sets nothing. Is the file that you mount missing?"
         return _in_container(directives, None, image, flags, environ).with_warnings(
@@ -143,7 +150,10 @@ def _in_container(
     flags: Mapping[str, RawValue],
     environ: Mapping[str, str],
 ) -> Settings:
-    """The settings in the image, with the variables of other images. No ``directives``: not a Redis."""
+    """Build the settings inside the container image, including other Redis images' variables.
+
+    ``directives`` is None if the node was started with our own flags rather than like a Redis.
+    """
     variables, more = _from_environment(environ), container.variable_directives(environ)
     directory = Path(image["data-dir"].text if "data-dir" in image else "")
     theirs = bitnami.translate(environ, directory, has_file=path is not None)
@@ -177,15 +187,15 @@ def _checked(given: Mapping[str, RawValue]) -> Settings:
 def flags_of_command(
     argv: Sequence[str], environ: Mapping[str, str], directory: Path = Path()
 ) -> tuple[str, ...]:
-    """``Settings.flags`` of a server that was started in ``directory``. It reads no file.
+    """Return what ``Settings.flags`` would be for a server started this way in ``directory``.
 
-    Raises ConfigError.
+    This reads no settings file. Raises ConfigError.
     """
     return _as_flags(_from_environment(environ) | _from_command_line(argv), directory)
 
 
 def _as_flags(given: Mapping[str, RawValue], directory: Path) -> tuple[str, ...]:
-    """The settings that came from a flag or a variable, without the values that may be secret."""
+    """Write the settings that came from flags or variables as flags, without any secret values."""
     return tuple(
         _setting_to_cli_flag(row, "" if row.type is COMMAND else raw.text, directory)
         for row in SETTINGS
@@ -200,7 +210,7 @@ def flags_set_by_variables(environ: Mapping[str, str]) -> set[str]:
 
 
 def flags_set_by_file(path: Path) -> set[str]:
-    """The names of the flags for which this TOML file has a value; none if it can't be used."""
+    """Return the names of the flags that this TOML file sets. An invalid file sets none."""
     try:
         return {f"--{name}" for name in _from_file(path)}
     except ConfigError:
@@ -208,9 +218,9 @@ def flags_set_by_file(path: Path) -> set[str]:
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
-    """Merge the flags ``given`` into those that a server already has, one argument each.
+    """Merge the flags ``given`` into a server's ``held`` flags, and return one string per flag.
 
-    A flag replaces the one of the same name, and ``--name=`` only removes it. Paths become
+    A given flag replaces the held one of the same name, and ``--name=`` removes it. Paths are made
     absolute, so that they work from any directory. Raises ConfigError.
     """
     removals = {f"{setting.flag}=": setting.name for setting in SETTINGS}
@@ -234,14 +244,19 @@ def _setting_to_cli_flag(setting: Setting, text: str, directory: Path = Path()) 
 
 # ---- Redis' command line and file ----------------------------------------------------------------
 
-CHECK_FLAG: Final = "--check-config"  # ``main`` takes it off the command line
-SINGLE_NODE: Final = "redis.conf"  # the origin of the settings that make it one
+CHECK_FLAG: Final = "--check-config"  # ``main`` removes it before the settings are parsed
+# The origin that is reported for the implied settings of a single node.
+SINGLE_NODE: Final = "redis.conf"
 _OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
 _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
 
 
 def _is_redis_command(argv: Sequence[str], *, is_image: bool) -> bool:
-    """Whether the arguments are those of ``redis-server``. Only the image needs no file for that."""
+    """Return whether the arguments are in the style of ``redis-server``.
+
+    Outside the container image, that takes a Redis configuration file (or ``-``) as the first
+    argument. Inside it, a Redis directive given as a flag is enough.
+    """
     if argv and argv[0] == "-":
         return True
     if argv and not argv[0].startswith("-"):
@@ -253,7 +268,7 @@ def _is_redis_command(argv: Sequence[str], *, is_image: bool) -> bool:
 def _from_redis_command(
     argv: Sequence[str], directory: Path, stdin: Path | None
 ) -> tuple[list[Directive], dict[str, RawValue]]:
-    """The directives in ``[redis-server] [FILE] [FLAG VALUE...]...``, and our own flags among them."""
+    """Split ``[redis-server] [FILE] [FLAG VALUE...]...`` into Redis' directives and our own flags."""
     args = [*argv[1:]] if argv[0] in container.REDIS_SERVERS else [*argv]
     if args in (["-v"], ["-h"]):
         args = ["--version" if args == ["-v"] else "--help"]
@@ -281,7 +296,7 @@ def _from_redis(
     variables: Mapping[str, RawValue],
     flags: Mapping[str, RawValue],
 ) -> Settings:
-    """The settings for Redis' directives. Their relative paths begin in ``directory``."""
+    """Build the settings from Redis' directives. Their relative paths start at ``directory``."""
     translation = translate(redis_conf.resolve(directives, directory), directory)
     typed = {name: raw for name, raw in translation.settings.items() if raw.origin.startswith("--")}
     given = {"host": RawValue("*", "bind"), **image, **translation.settings}
@@ -314,20 +329,24 @@ def _from_redis(
 
 
 def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
-    """Add the settings that make a node in place of Redis a cluster of its own."""
-    # Without --join it would look for a cluster at the neighbouring ports.
+    """Add the settings that make a node, started like a Redis, form a cluster by itself."""
+    # Give it an empty --join. By default it would look for a cluster on the neighboring ports.
     given = {"primary": RawValue("true", SINGLE_NODE), **given, "join": RawValue(",", SINGLE_NODE)}
     if given["host"].text in ("*", *EVERY_INTERFACE):
         given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
     port = given["port"].text if "port" in given else ""
-    # Test tools choose such ports.
+    # Test tools choose ports so high that the default peer port would be out of range. Put the peer
+    # port below the client port then.
     if port.isdecimal() and PORT_MAX - PEER_PORT_OFFSET < float(port) <= PORT_MAX:
         given.setdefault("peer-port", RawValue(str(int(port) - PEER_PORT_OFFSET), "--port"))
     return given
 
 
 def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:
-    """The settings for ``port 0``. The peer port, which nobody needs, is any free one of loopback."""
+    """Adapt the settings to ``port 0``, with which clients use only the Unix socket.
+
+    A single node does not need its peer port, so that becomes any free port, normally on loopback.
+    """
     if not is_single_node:
         raise ConfigError("port 0: the nodes of a cluster find each other by that port. Name one")
     host = "127.0.0.1" if settings.http_port is None else settings.host
@@ -337,14 +356,18 @@ def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:
 
 
 def _address_of_hostname() -> str:
-    """Where a single node sends Sentinel and Cluster clients: in a container, to its own address."""
+    """Return the address that a single node advertises to Sentinel and Cluster clients.
+
+    It is the address of the host's name, if that is local, as in a container. Otherwise it is
+    loopback.
+    """
     with suppress(OSError, UnicodeError):
         if is_local_address(address := socket.gethostbyname(socket.gethostname())):
             return address
     return "127.0.0.1"
 
 
-# ---- Sources: each gives the texts that it has, by setting ---------------------------------------
+# ---- Sources: each returns its unparsed values by setting name ------------------------------------
 
 
 class _Parser(argparse.ArgumentParser):
@@ -400,8 +423,9 @@ def _from_command_line(argv: Sequence[str]) -> dict[str, RawValue]:
     }
 
 
-# Kubernetes, and links of Docker, tell each container where the services are. For a service called
-# ``kv`` they set KV_PORT, and for one called ``kv-peer`` KV_PEER_PORT.
+# Kubernetes and Docker links tell each container where the services are, in variables that can
+# clash with ours. A service called ``kv`` sets KV_PORT, and one called ``kv-peer`` sets
+# KV_PEER_PORT.
 _SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://\S+")
 
 
@@ -439,7 +463,7 @@ def _from_file(path: Path) -> dict[str, RawValue]:
         raise ConfigError(f"--config: {path} is not a TOML file: {why}") from error
     except OSError as error:
         raise ConfigError(f"--config: cannot read {path}: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:  # not UTF-8, or nested without end
+    except (ValueError, RecursionError) as error:  # not UTF-8, or nested too deeply
         raise ConfigError(f"--config: {path} is not a TOML file: {error}") from error
     known_settings = {setting.name: setting for setting in SETTINGS if setting.name != "config"}
     found: dict[str, RawValue] = {}
@@ -458,7 +482,7 @@ def _from_file(path: Path) -> dict[str, RawValue]:
 
 
 def _advise_toml_line(key: str, text: str) -> str:
-    """How to write this setting in the TOML file. A value that may be secret is not repeated."""
+    """Return advice on how to write this setting in TOML. It never repeats a possible secret."""
     known_settings = {setting.name: setting for setting in SETTINGS}
     setting = known_settings.get(key.replace("_", "-"))
     if setting is None:
@@ -480,10 +504,11 @@ def _advise_toml_line(key: str, text: str) -> str:
 
 
 def _toml_text(setting: Setting, value: object, origin: str) -> str:
-    """A value of the TOML file, as one would type it after the flag."""
+    """Convert a value from the TOML file to the text that would follow its flag."""
     try:
         shown = repr(value)
-    except ValueError as error:  # more digits than Python writes; hexadecimal, so it could be read
+    # A huge hexadecimal number can be parsed, but has more decimal digits than Python will print.
+    except ValueError as error:
         raise ConfigError(f"{origin}: the number is too large") from error
     types = setting.type.toml_types
     fits = type(value) in types  # not isinstance: True is an int to Python
@@ -509,7 +534,8 @@ def _value(setting: Setting, raw: RawValue) -> Any:
     try:
         return setting.parse(raw.text)
     except ValueError as error:
-        shown = "" if setting.type is COMMAND else f", not {raw.text!r}"  # it may hold secrets
+        # a command may hold secrets
+        shown = "" if setting.type is COMMAND else f", not {raw.text!r}"
         raise ConfigError(f"{raw.origin}: {error}{shown}") from error
 
 
@@ -519,7 +545,8 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.peer_port = values.peer_port or values.port + PEER_PORT_OFFSET
     values.advertise_port = values.advertise_port or values.port
     values.advertise_peer_port = values.advertise_peer_port or values.peer_port
-    if values.silence_timeout_min_s is None:  # with async, a needless failover loses writes
+    # Wait longer under async replication, where a needless failover loses writes.
+    if values.silence_timeout_min_s is None:
         values.silence_timeout_min_s = 1.0 if values.replication == "async" else 0.3
     values.join_is_given = values.join is not None
     finds_address = _choose_hosts(values)
@@ -531,9 +558,9 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.join = tuple(address for address in join if address != here)
     home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
     values.may_be_renamed = finds_address and values.node_id is None
-    if values.may_be_renamed:  # so the name can't lead to the data
+    if values.may_be_renamed:  # the name can change, so the directory is named by the port
         values.data_dir = values.data_dir or home / f"learner-{values.port}"
-    # All these nodes may have the same command line, so the name is the address.
+    # Such nodes may all have the same command line, so name each after its address.
     is_named_by_address = values.bootstrap_expect or finds_address
     usual_name = "witness" if values.witness else "node1"
     values.node_id = values.node_id or (
@@ -544,7 +571,8 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
         values.log_bytes_max = (
             WITNESS_LOG_BYTES if values.witness and not values.in_memory else LOG_BYTES
         )
-    if values.witness:  # it may share its settings with the others, but has nothing to back up
+    # A witness may be given the same settings as the other nodes, but it has no data to back up.
+    if values.witness:
         values.backup_every_s = values.backup_log_s = 0.0
         values.backup_command = ()
     values.backup_to = values.backup_to or values.data_dir.parent / "backups"
@@ -554,12 +582,12 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
 
 
 def _choose_hosts(values: SimpleNamespace) -> bool:
-    """Set ``host`` and ``advertise_host``. Whether this is a learner that finds its own address.
+    """Set ``host`` and ``advertise_host``. Returns whether this is a learner that found its own.
 
-    Applications on its machine use it at 127.0.0.1, and the other nodes have to reach it. So it
-    listens on every interface. Its client port does too, because the tools query a node's status
-    there. That exposes nothing: other machines need the password there, and without one they are
-    refused.
+    A learner without --host must be reachable both at 127.0.0.1, for local applications, and from
+    the other nodes. So it listens on every interface. That includes its client port, where the
+    tools query a node's status. This exposes nothing, because remote clients need the password, and
+    are refused if none is set.
     """
     own = ""
     if values.learner and values.host is None and values.advertise_host is None:
@@ -572,15 +600,15 @@ def _choose_hosts(values: SimpleNamespace) -> bool:
 
 
 def _wildcard_bind_host(host: str) -> str:
-    """Where to listen so that this address and 127.0.0.1 are served."""
+    """Return the wildcard address to bind, so that both ``host`` and 127.0.0.1 are served."""
     return "::" if ":" in host else "0.0.0.0"
 
 
 def _source_address_for(addresses: Iterable[Address]) -> str:
-    """This machine's source address for reaching the first remote one of ``addresses``.
+    """Return this machine's source address for reaching the first remote one of ``addresses``.
 
-    "" if all are this machine's. Raises OwnAddressUnknownError if that is not known yet, as while a
-    machine boots: the node would take another name and directory.
+    Returns "" if all of them are local. Raises OwnAddressUnknownError if there is no route yet, as
+    while a machine boots. Starting anyway would give the node a different name and data directory.
     """
     error_text = ""
     for address in addresses:
@@ -603,7 +631,7 @@ def _source_address_for(addresses: Iterable[Address]) -> str:
 
 
 def _own_host(addresses: Iterable[Address], port: int) -> str:
-    """The host in the one address that is this machine's; "" if there is none, or several."""
+    """Return the host of the only local address with this port; "" if there is not exactly one."""
     own = [host for host, its_port in addresses if its_port == port and is_local_address(host)]
     return own[0] if len(own) == 1 else ""
 

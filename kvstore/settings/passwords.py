@@ -31,7 +31,10 @@ def read_passwords(path: Path) -> tuple[str, ...]:
 
 
 def why_unreadable(path: Path, error: OSError) -> str:
-    """Why a secret can't be read. A closed directory is easily overlooked if the file is the user's."""
+    """Explain why a file can't be read.
+
+    Names the parent directory if that lacks the permission, because this is easily overlooked.
+    """
     if not isinstance(error, PermissionError):
         return str(error.strerror)
     parents = reversed(path.absolute().parents)

@@ -39,7 +39,7 @@ _WITHOUT_VALUE: Final = {
 class Directive:
     """A line of the file, or a flag with its values."""
 
-    name: str  # in lower case; the current one, if Redis has two
+    name: str  # in lower case, and with legacy aliases resolved
     values: tuple[str, ...] = field(repr=False)
     origin: str  # "redis.conf: line 3", or "--port"
 
@@ -49,12 +49,13 @@ class Directive:
 
 
 def leading_directives(path: Path) -> Iterator[str]:
-    """The names in a file's first lines, for as long as they look like ``name value``."""
+    """Yield the first word of each line of a file, as long as the lines look like ``name value``."""
     try:
         if not path.is_file():  # a pipe can be read only once
             return
         with path.open("rb") as file:
-            start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")  # also UTF-16, for its error
+            # Drop zero bytes to recognize a UTF-16 file too, which then gets a helpful error.
+            start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")
     except OSError:
         return
     for line in map(bytes.strip, start.lstrip(BOM_UTF8 + b"\xfe\xff").splitlines()):
@@ -65,9 +66,10 @@ def leading_directives(path: Path) -> Iterator[str]:
 
 
 def kept_stdin() -> Path:
-    """The path of the standard input, for ``redis-server -``.
+    """Return a path for reading the standard input, for ``redis-server -``.
 
-    A copy in memory replaces it, so that the image's health check can read the directives too.
+    The standard input is first replaced by a temporary file with the same contents, so that the
+    image's health check can read the directives too.
     """
     with tempfile.TemporaryFile(dir=MEMORY_DIR if os.access(MEMORY_DIR, os.W_OK) else None) as copy:
         with open(0, "rb", closefd=False) as stdin:
@@ -78,7 +80,10 @@ def kept_stdin() -> Path:
 
 
 def read_file(path: Path, name: str = "") -> list[Directive]:
-    """The directives of one file, in its order. Errors call it ``name``. Raises ConfigError."""
+    """Read the directives of one file, in order. Raises ConfigError.
+
+    Error messages call the file ``name``, if that is given.
+    """
     name = name or str(path)
     try:
         with path.open("rb") as file:
@@ -111,10 +116,10 @@ def _parse_line(line: bytes, origin: str) -> Directive:
 
 
 def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
-    """The directives in flags such as ``--save 60 1``. Raises ConfigError.
+    """Parse flags such as ``--save 60 1`` into directives. Raises ConfigError.
 
-    As in Redis, a flag's first value may begin with dashes, and a flag may be in one argument with
-    its values. ``source`` comes before the flag in errors.
+    As in Redis, a flag's first value may begin with dashes, and one argument may hold both a flag
+    and its values. ``source`` is a prefix for error messages.
     """
     groups: list[list[str]] = []
     needs_value = False
@@ -139,9 +144,10 @@ def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
 
 
 def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]:
-    """Replace each ``include`` by its files, and make each ``dir`` absolute. Raises ConfigError.
+    """Expand each ``include``, and make each ``dir`` absolute. Raises ConfigError.
 
-    Redis starts in ``directory``, and changes it at each ``dir``.
+    As in Redis, relative paths start at ``directory``, and each ``dir`` changes that for the lines
+    after it.
     """
     found, first = [], directory
 
@@ -156,7 +162,8 @@ def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]
             (path,) = each.values
             if each.name == "dir":
                 directory /= path
-                # A typo would start an empty store.
+                # Require the directory to exist. Otherwise a typo would start the node without its
+                # data.
                 if directory != first and not os.path.isdir(directory):
                     raise each.error(
                         f"there is no directory {directory}: create it, or correct this"

@@ -1,9 +1,13 @@
-"""What Redis' directives mean here. ``TABLE`` drives the translation, and the manual's table.
+"""Translates Redis' directives into settings. ``TABLE`` drives this, and the manual's table too.
 
-Rule 1: a directive is honored, or refused with its line and its cure. It is "not needed" only if
-nothing outside the process could notice. One that an earlier release ignored is never refused: if
-it can't be honored, it gets a warning.
-Rule 2: of repeated directives the last one counts, except for those that add up, as in Redis.
+Rule 1: a directive is either honored, or refused with an error that names its line and says what to
+do. It is ignored as "not needed" only if nothing outside the process could notice. For
+compatibility, a directive that an earlier release accepted is not refused. If it can't be honored,
+it gets a warning.
+
+Rule 2: as in Redis, the last of repeated directives wins, except for those that accumulate, such as
+``save``.
+
 Rule 3: no error shows a password.
 """
 
@@ -39,7 +43,8 @@ from kvstore.settings.redis_values import YES_OR_NO, enum_parser, parse_bytes, p
 
 ERRORS_SHOWN_MAX: Final = 10
 _LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
-# All others take one value. So a line that has swallowed the next one is noticed.
+# All other directives take exactly one value. Checking that catches two lines that were joined by
+# mistake.
 _WITH_MANY_VALUES: Final = {
     *("bind", "user", "save", "client-output-buffer-limit", "oom-score-adj-values"),
     *("latency-tracking-info-percentiles", "shutdown-on-sigint", "shutdown-on-sigterm"),
@@ -50,11 +55,11 @@ _ADDING_UP: Final = ("user", "save", "client-output-buffer-limit", "rename-comma
 
 @dataclass
 class Translation:
-    """The settings that directives stand for."""
+    """Collects the settings and options that a list of directives translates to."""
 
-    last: Mapping[str, Directive]  # by name
-    directory: Path  # of relative paths
-    settings: dict[str, RawValue] = field(default_factory=dict)  # by our names
+    last: Mapping[str, Directive]  # the last directive of each name
+    directory: Path  # the base for relative paths
+    settings: dict[str, RawValue] = field(default_factory=dict)  # by our setting names
     password: str = field(default="", repr=False)
     is_protected: bool = True
     users: list[tuple[str, tuple[str, ...]]] = field(default_factory=list, repr=False)
@@ -76,7 +81,7 @@ class Translation:
         self.warnings.append(str(directive.error(f"this is not honored: {instead}")))
 
     def options(self, files: RedisDataFiles) -> RedisOptions:
-        """What no setting holds."""
+        """Return the translated options that are not fields of ``Settings``."""
         return RedisOptions(
             password=self.password,
             is_protected=self.is_protected,
@@ -91,7 +96,7 @@ class Translation:
         )
 
 
-# Takes a directive into the translation. Raises ValueError.
+# A handler adds one directive to the translation. It raises ValueError for a wrong value.
 Handler = Callable[[Translation, Directive], None]
 
 
@@ -120,10 +125,11 @@ def is_redis_conf(path: Path) -> bool:
 
 
 def _form_error(directive: Directive) -> str:
-    """Why this is no directive, or has too many values; "" if it is well formed."""
+    """Return an error text if the directive is unknown or has the wrong number of values; else ""."""
     name, values = directive.name, directive.values
     if name not in _HANDLERS:
-        # A word that is alone, or has other characters, may be a password.
+        # Don't show a word that stands alone or has unusual characters, because it may be a
+        # password.
         shown = f" {name!r}" if values and re.fullmatch(r"[a-z_-]+", name) else ""
         first = re.split(r"[=:\s]", name)[0]
         near = difflib.get_close_matches(first, (*_HANDLERS, "include"), n=1, cutoff=0.8)
@@ -145,7 +151,7 @@ def _bytes(directive: Directive) -> bytes:
 
 
 def _setting(result: Translation, directive: Directive) -> None:
-    """Give the value to the row of ``Settings`` that has this Redis name."""
+    """Handle a directive that maps directly to the field of ``Settings`` with this Redis name."""
     row = BY_REDIS_NAME[directive.name]
     text = str(row.type.from_redis(_bytes(directive)))
     if text or row.default:
@@ -174,7 +180,11 @@ def _not_honored(result: Translation, directive: Directive) -> None:
 
 
 def _or_warning(handler: Handler) -> Handler:
-    """For a directive that 0.9.0 ignored, and so accepted with any value."""
+    """Wrap a handler so that a wrong value gives a warning instead of an error.
+
+    This is for directives that 0.9.0 accepts with any value, so that old configurations still
+    start.
+    """
 
     def handle(result: Translation, directive: Directive) -> None:
         try:
@@ -197,7 +207,7 @@ def _refused(why: str, unless: str | None = None) -> Handler:
 
 
 def _only_with(other: str, handler: Handler) -> Handler:
-    """For a directive that has no effect in Redis either, unless ``other`` is on."""
+    """Wrap a handler so that, as in Redis, its directive is ignored unless ``other`` is turned on."""
 
     def handle(result: Translation, directive: Directive) -> None:
         (_not_needed if result.value(other, "") in ("", "0") else handler)(result, directive)
@@ -206,7 +216,10 @@ def _only_with(other: str, handler: Handler) -> Handler:
 
 
 def _bind(result: Translation, directive: Directive) -> None:
-    """One address is the node's own, and the others are only for clients. A dash makes one optional."""
+    """Handle ``bind``: choose one address as the node's own, and serve only clients on the others.
+
+    An address with a leading dash is optional.
+    """
     words = " ".join(directive.values).split()
     hosts = [word.removeprefix("-") for word in words]
     needed = [word for word in words if not word.startswith("-")] or hosts[:1]
@@ -216,10 +229,11 @@ def _bind(result: Translation, directive: Directive) -> None:
         host, hosts = "*", []
     elif {"*", "0.0.0.0"} & {*hosts}:
         host, hosts = "0.0.0.0", [each for each in hosts if ":" in each]
-    else:  # one that other nodes can reach
+    else:  # prefer an address that other nodes can reach
         host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
-    # 0.9.0 skipped the others beside 0.0.0.0, and all of loopback. The machine may lack them.
+    # Make loopback addresses, and all addresses beside 0.0.0.0, optional. The machine may lack
+    # them, and such a configuration starts under 0.9.0.
     result.more_hosts = tuple(
         each
         if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)
@@ -263,7 +277,7 @@ def _request_bytes(result: Translation, directive: Directive) -> None:
 
 
 def _save(result: Translation, directive: Directive) -> None:
-    """Lines add up, and an empty one removes the earlier ones."""
+    """Handle ``save``. Several lines accumulate, and an empty one cancels the earlier ones."""
     result.data_files["has_save_directive"] = True
     text = " ".join(directive.values).replace('""', "").strip()
     if not re.fullmatch(r"[\d ]*", text):
@@ -284,7 +298,11 @@ def _save(result: Translation, directive: Directive) -> None:
 
 
 def _daemonize(result: Translation, directive: Directive) -> None:
-    """Only the flag detaches: with 0.9.0, containers and services ran such files in the foreground."""
+    """Handle ``daemonize``, which detaches only if it is given as a flag.
+
+    Version 0.9.0 ignores it in a file, so containers and services with such files rely on staying
+    in the foreground.
+    """
     if YES_OR_NO(_bytes(directive)) == "no":
         return
     if directive.origin.startswith("--"):
@@ -297,7 +315,7 @@ def _daemonize(result: Translation, directive: Directive) -> None:
 
 
 def _log_format(result: Translation, directive: Directive) -> None:
-    """Valkey's directive has the name of our flag."""
+    """Handle Valkey's ``log-format``, which has the same name as our flag but one more value."""
     name = enum_parser("text", "json", "legacy")(_bytes(directive))
     result.set("log-format", name.replace("legacy", "text"), directive)
 
@@ -311,7 +329,7 @@ def _rename_command(result: Translation, directive: Directive) -> None:
 
 
 def _read_by_others(result: Translation, directive: Directive) -> None:
-    """``Translation.options`` reads this directive."""
+    """Do nothing, because ``Translation.options`` reads this directive itself."""
 
 
 def _password(result: Translation, directive: Directive) -> None:
@@ -340,7 +358,7 @@ def _user(result: Translation, directive: Directive) -> None:
 
 
 def _buffer_limit(result: Translation, directive: Directive) -> None:
-    """The classes that a line does not name keep their limits."""
+    """Handle ``client-output-buffer-limit``. Classes that it does not name keep their limits."""
     row = BY_REDIS_NAME[directive.name]
     before = result.settings[row.name].text if row.name in result.settings else row.default
     row.parse(text := " ".join(directive.values))
@@ -351,11 +369,11 @@ def _buffer_limit(result: Translation, directive: Directive) -> None:
 
 
 class Row(NamedTuple):
-    """A row of the manual's table."""
+    """A group of directives with their handlers, shown as one row in the manual's table."""
 
     meaning: str
-    shown: Mapping[str, Handler]  # by directive
-    others: Mapping[str, Handler] = {}  # which the row only alludes to
+    shown: Mapping[str, Handler]  # the directives that the manual lists
+    others: Mapping[str, Handler] = {}  # further directives, which it does not list
 
 
 def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:
@@ -365,7 +383,7 @@ def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:
 _NO_TLS_OPTIONS: Final = _refused("a node has no such option for TLS: remove it", unless="")
 _USE_JOIN: Final = "remove it. For several nodes, give each --bootstrap-expect and --join"
 
-# A later row overrides the ``others`` of an earlier one.
+# If a directive is in several rows, the last row's handler wins.
 TABLE: Final = (
     Row(
         "not needed, because they tune Redis' own code, or concern only its replicas or Redis Cluster",

@@ -1,4 +1,4 @@
-"""``Setting``: the row that declares one setting. The rows are in ``kvstore/settings/config.py``."""
+"""``Setting``: the declaration of one setting. ``kvstore/settings/config.py`` declares them all."""
 
 from __future__ import annotations
 
@@ -13,29 +13,32 @@ from kvstore.settings.value_types import ValueType
 class Scope(Enum):
     """Where CONFIG SET changes a setting."""
 
-    START = auto()  # nowhere: only a restart does
-    NODE = auto()  # at one node, until it stops. For what concerns one machine
-    CLUSTER = auto()  # at all nodes, for good, overriding their startup values
+    START = auto()  # CONFIG SET can't change it; only a restart does
+    NODE = auto()  # on one node, until it stops; for settings that concern one machine
+    CLUSTER = auto()  # on all nodes, permanently, overriding their startup values
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting. Flag, variable, TOML key, directive, CONFIG parameter and docs derive from it."""
+    """One setting, from which its flag, variable, TOML key, directive and CONFIG name are derived."""
 
-    name: str  # of the flag, the variable and the TOML key; without ``help``, the directive's
+    # The name of the flag, the variable and the TOML key. For a setting without a flag, it is the
+    # name of the Redis directive.
+    name: str
     type: ValueType
-    help: str = ""  # "": it has no flag
+    help: str = ""  # the text for --help; "" if the setting has no flag
     default: str = ""  # as one would type it; "" if there is none, or it is derived
-    derived: str = "none"  # without a default: what it is derived from, for --help
-    unset: object = None  # its value without a default
-    redis: str = ""  # its name in a redis.conf and in CONFIG; "": it has none
+    derived: str = "none"  # tells --help how the value is derived if there is no default
+    unset: object = None  # the value if the setting is not given and has no default
+    redis: str = ""  # the name in a redis.conf and in CONFIG; "" if there is none
     scope: Scope = Scope.START
-    # The method of ``Service`` that applies a new value. "": its users read it each time.
+    # The name of the ``Service`` method that applies a new value. Empty if no method is needed,
+    # because the setting is read on each use.
     apply: str = ""
-    # Raises ValueError if CONFIG SET can't have this value here. It gets the settings and the value.
+    # An extra check for CONFIG SET. It gets the settings and the new value, and raises ValueError.
     check: Callable[[Any, Any], None] | None = None
-    group: str = ""  # the heading in --help, which holds for the following rows too
-    field: str = ""  # of ``Settings``
+    group: str = ""  # the heading in --help; later settings inherit it
+    field: str = ""  # the name of the field in ``Settings``
 
     @property
     def flag(self) -> str:
@@ -54,7 +57,7 @@ class Setting:
         return self.default or self.derived
 
     def parse(self, text: str) -> Any:
-        """The value that a flag's text stands for. Raises ValueError."""
+        """Parse the text that was given for this setting's flag. Raises ValueError."""
         return self.type.parse(text) if text or self.default else self.unset
 
 
@@ -66,12 +69,12 @@ def flag(*args: Any, **keywords: Any) -> Any:
 def directive(
     name: str, kind: ValueType, default: str = "", scope: Scope = Scope.START, **keywords: Any
 ) -> Any:
-    """Declare a dataclass field that only a redis.conf or CONFIG SET can give."""
+    """Declare a dataclass field that has no flag, and is set by a redis.conf or CONFIG SET."""
     return flag(name, kind, "", default, redis=name, scope=scope, **keywords)
 
 
 def rows_of(settings: type) -> tuple[Setting, ...]:
-    """The rows of a dataclass, each with the name of its field and its group."""
+    """Return the ``Setting`` of each field of a dataclass, with ``field`` and ``group`` filled in."""
     rows: list[Setting] = []
     for each in fields(settings):
         if row := each.metadata.get("row"):

@@ -1,6 +1,7 @@
-"""Explains a syntax error in a TOML file: ``tomllib`` gives the position, but seldom the cause.
+"""Explains a syntax error in a TOML file. ``tomllib`` gives the position, but seldom the cause.
 
-A line may hold a secret, so only the caller's ``Advise`` decides whether to repeat it. No I/O.
+A line may hold a secret, so only the caller's ``Advise`` decides whether to repeat it. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -16,15 +17,16 @@ Advise = Callable[[str, str], str]
 
 _POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
 _STRING_OR_COMMENT: Final = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|#.*""")
-# Also as in redis.conf and YAML: ``key value`` and ``key: value``.
+# Matches ``key = value``, and also the styles of redis.conf (``key value``) and YAML (``key:
+# value``).
 _ASSIGNMENT: Final = re.compile(r"\s*([\w-]+)(\s*[=:]\s*|\s+)([^\s=#].*?)(?:\s+#.*)?\s*")
 _QUOTE_NAME: Final = re.compile("QUOTATION|APOSTROPHE|PRIME|(ACUTE|GRAVE) ACCENT")
 
 
 def explain_syntax_error(text: str, error: tomllib.TOMLDecodeError, advise: Advise) -> str:
-    """The line, the cause and the remedy; the parser's message if the cause is not known."""
+    """Return the error's line, cause and remedy, or the parser's message if the cause is unknown."""
     lines = text.replace("\r\n", "\n").split("\n")
-    position = _POSITION.search(str(error))  # none at the end of the document
+    position = _POSITION.search(str(error))  # an error at the end of the file has no position
     number, column = map(int, position.groups()) if position else (len(lines), 0)
     line = lines[number - 1]
     if cause := _odd_character(line, column):
@@ -41,7 +43,7 @@ def explain_syntax_error(text: str, error: tomllib.TOMLDecodeError, advise: Advi
 
 
 def _odd_character(line: str, error_column: int) -> str:
-    """Describe the first character that only looks like TOML's syntax; "" if there is none."""
+    """Describe the first invisible or typographic character outside strings; "" if there is none."""
     syntax = _STRING_OR_COMMENT.sub(lambda match: " " * len(match[0]), line)
     for column, each in enumerate(line, 1):
         if each in " \t" or (syntax[column - 1] == " " and column != error_column):

@@ -32,7 +32,7 @@ _FIRST_START_FILES: Final = ("restore-from", "acl-file")
 
 _IN_BYTES: Final = " bytes. A size may have a unit, as in 64mb"
 _USEFUL_MEMORY_BYTES_MIN: Final = 100_000
-_LIKELY_MIB_MIN: Final = 64  # a smaller number more likely means gigabytes
+_LIKELY_MIB_MIN: Final = 64  # a smaller number without a unit probably means gigabytes
 
 
 def tiny_memory_warning(memory_bytes_max: int) -> str:
@@ -163,10 +163,12 @@ def _check_tls(settings: Settings) -> None:
 
 
 def is_local_address(host: str) -> bool:
-    """Whether this address is one of this machine's. No packet is sent.
+    """Return whether this address belongs to this machine. No packet is sent.
 
-    A successful bind proves nothing under ``ip_nonlocal_bind=1``, which users of keepalived set. But
-    IPv4 routes only from an address of its own, and IPv6 reaches one of its own from that address.
+    A successful bind proves nothing under ``ip_nonlocal_bind=1``, which users of keepalived set. So
+    this connects a UDP socket to the address, and checks that the source address is the same. With
+    IPv4 the socket is bound first, and the connect fails unless the address is local. With IPv6 the
+    kernel chooses a local destination as its own source.
     """
     try:
         found = socket.getaddrinfo(host, DISCARD_PORT, type=socket.SOCK_DGRAM)
@@ -201,7 +203,7 @@ def check_files(settings: Settings) -> None:
 
 
 def check_backup_settings(settings: Settings) -> None:
-    """Raises ConfigError if backups would fail. A node starts all the same, and reports a problem."""
+    """Raise ConfigError if backups would fail. A node still starts then, but reports a problem."""
     if not settings.backup_every_s or settings.learner or settings.witness:
         return
     if settings.backup_command and shutil.which(settings.backup_command[0]) is None:
@@ -224,7 +226,10 @@ def _find_existing_ancestor(path: Path) -> Path:
 
 
 def _check_data_dir(path: Path) -> None:
-    """Raises PermissionError if the directory is another user's, as a Redis' volume or a new mount is."""
+    """Raise PermissionError if the directory belongs to another user and is not writable.
+
+    That is typical of a volume that a Redis has used, or of a new mount.
+    """
     there = _find_existing_ancestor(path)
     owner, me = there.stat().st_uid, os.getuid()
     if owner != me and there.is_dir() and not os.access(there, os.W_OK | os.X_OK):

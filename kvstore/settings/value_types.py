@@ -30,14 +30,14 @@ def _show(value: object) -> str:
 
 
 class ValueType(NamedTuple):
-    """The spellings of one type of value."""
+    """How values of one type are parsed and shown in flags, TOML, redis.conf and CONFIG."""
 
     metavar: str  # for --help; "" for a flag without a value
-    parse: Callable[[str], Any]  # a flag's text
+    parse: Callable[[str], Any]  # parses the text of a flag
     toml_types: tuple[type, ...] = (str,)
-    # Checks Redis' spelling. ``str`` of its result is the flag's spelling.
+    # Parses Redis' spelling of a value. ``str`` of the result is valid input for ``parse``.
     from_redis: Callable[[bytes], object] = os.fsdecode
-    show: Callable[[Any], str] = _show  # as CONFIG GET does
+    show: Callable[[Any], str] = _show  # formats a value for CONFIG GET
 
     @property
     def is_path(self) -> bool:
@@ -51,15 +51,15 @@ def _parse_bind_host(text: str) -> str:
 
 
 def _parse_addresses(text: str) -> tuple[Address, ...]:
-    # In the order given, and each only once.
+    # Keep the given order, and drop duplicates.
     parts = [part for part in text.split(",") if part.strip()]
     return tuple(dict.fromkeys(Address.parse(part) for part in parts))
 
 
 def parse_node_id(text: str) -> str:
-    """A node's name. Raises ValueError."""
-    # Directories and threads are named after it. So it has no separator and no leading dot, and is
-    # short.
+    """Validate and return a node's name. Raises ValueError."""
+    # Directories and threads are named after the node. So the name must be short, and have no slash
+    # and no leading dot.
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", text):
         raise ValueError("expected 1 to 64 letters, digits, dots, dashes or underscores")
     return text
@@ -153,12 +153,14 @@ _LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 
 
 def _parse_log_level(text: str) -> str:
-    """Redis' ``verbose`` and ``nothing`` are kept, so that CONFIG GET reads them back."""
+    """Parse a log level. Redis' ``verbose`` and ``nothing`` are kept, so CONFIG GET returns them."""
     return text if text in ("verbose", "nothing") else _parse_choice(_LOG_LEVELS, text)
 
 
 def _log_level_from_redis(text: bytes) -> str:
-    if text.lower() == b"nothing":  # Redis 7.0, whose errors are ours, does not list it
+    # Accept "nothing" separately. The error text below is that of Redis 7.0, which does not list
+    # it.
+    if text.lower() == b"nothing":
         return "nothing"
     return enum_parser("debug", "verbose", "notice", "warning")(text).replace("notice", "info")
 
@@ -170,7 +172,7 @@ def choice(*words: str, metavar: str = "") -> ValueType:
 
 
 def integer(low: int = 0, high: int = INT64_MAX) -> ValueType:
-    """The type of a number that only Redis' directives and CONFIG SET give."""
+    """Return the type of an integer setting that has no flag, only a Redis directive."""
     return ValueType("NUMBER", int, from_redis=partial(parse_number, low=low, high=high))
 
 
