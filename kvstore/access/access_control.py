@@ -1,19 +1,22 @@
 """Authenticates the clients of a node, and checks their permissions.
 
-Rule 1: a client that has not authenticated is the user ``default``, if that user needs no password
-and the client is on the node's host or has shown a certificate. Otherwise it is unauthenticated. So
-a node without passwords serves no remote clients. While passwords are being introduced,
-``--access-optional`` admits everybody, and the log names the hosts that they come from.
-Redis' ``protected-mode no`` lets users without a password come from any host.
+Rule 1: a new client is logged in as the user ``default`` if that user needs no password, and the
+client is on the node's host or has shown a certificate. Otherwise it is unauthenticated. So a node
+without passwords serves no remote clients, unless Redis' ``protected-mode no`` is set. While
+passwords are being introduced, ``--access-optional`` admits everybody, and the log names the hosts
+that they come from.
+
 Rule 2: users are part of the replicated state (``kvstore/access/users.py``). ``--password-file``
-and ``requirepass`` add passwords for the user ``default`` on this node alone, and are never stored
-with that user. The file is read again when it changes.
-Its first line is the password that this host's tools use; the others are accepted too, while
-clients change over.
+and ``requirepass`` add passwords for the user ``default`` on this node alone. Those passwords are
+never stored in the replicated user. The file is read again when it changes. Its first line is the
+password that this host's tools use. The other lines are accepted too, so that clients can switch to
+a new password gradually.
+
 Rule 3: password guessing is throttled: see ``AuthThrottle``.
-Rule 4: where users have passwords, an unauthenticated client may send Redis Sentinel's queries, and
-nothing else: most applications have a password only for the data. ``--sentinel-auth yes`` forbids
-that too.
+
+Rule 4: if ``default`` needs a password, an unauthenticated client may still send Redis Sentinel's
+queries, but no commands on data. Most applications are configured with a password for the data
+only, not for Sentinel. ``--sentinel-auth yes`` forbids these queries too.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-DENIALS_MAX: Final = 128  # that ACL LOG shows, as in Redis
+DENIALS_MAX: Final = 128  # the number of entries in ACL LOG, as in Redis
 DENIAL_REPEATS_S: Final = 60.0  # within this time a repeated denial only increments its count
 AUTH_FAILURES_FREE: Final = 5
 AUTH_THROTTLE_INTERVAL_S: Final = 1.0
@@ -68,8 +71,8 @@ AUTH_THROTTLE_WAIT_S_MAX: Final = 5.0
 OPEN_USERS_SHOWN_MAX: Final = 5
 ADDRESSES_MAX: Final = 10_000
 
-# The permissions of an unauthenticated client: Sentinel queries, and what libraries send around
-# them. It may subscribe only to the channels about nodes.
+# The permissions of an unauthenticated client: Sentinel queries, and the setup commands that client
+# libraries send with them. It may subscribe only to Sentinel's channels about nodes.
 SENTINEL_CLIENT_USER: Final = with_rules(
     new_user("nobody"),
     (
@@ -79,7 +82,8 @@ SENTINEL_CLIENT_USER: Final = with_rules(
         *(b"&[-+]odown", b"&+slave-reconf-done", b"&+replica-reconf-done"),
     ),
 )
-# There is no such command, but redis-py goes on only if the error says that.
+# redis-py sends this command when it connects. It does not exist here, and redis-py continues only
+# if it gets an "unknown subcommand" error instead of NOAUTH.
 REDIS_PY_PROBE_COMMAND: Final = "client|maint_notifications"
 
 _NO_PASSWORD_ERROR = (
@@ -90,13 +94,13 @@ _NO_PASSWORD_ERROR = (
 
 
 def is_loopback(host: str) -> bool:
-    """Whether an IP address is this host's own, however it is written."""
+    """Return whether an IP address is a loopback address, in IPv4 or IPv6 notation."""
     address = ip_address(host.partition("%")[0])
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
 def _admits_fewer(new: User, old: User) -> bool:
-    """Whether a user refuses a login that it has accepted before a change."""
+    """Return whether the ``new`` version of a user refuses a login that the ``old`` one accepted."""
     if not new.is_on:
         return old.is_on
     return new.needs_password and not (old.needs_password and {*old.passwords} <= {*new.passwords})
@@ -123,13 +127,13 @@ class AclClient(Protocol):
     user: User | None
 
     @property
-    def is_closing(self) -> bool: ...  # it gets the reply to its last request, and no other
+    def is_closing(self) -> bool: ...  # it is closed after its current reply
     @property
-    def is_on_loop(self) -> bool: ...  # its current command must not wait
+    def is_on_loop(self) -> bool: ...  # its command runs on the event loop, so can't wait
     @property
     def is_unrestricted(self) -> bool: ...
     @property
-    def queue(self) -> object: ...  # None: it is in no transaction
+    def queue(self) -> object: ...  # the commands queued by MULTI; None outside of one
     @property
     def socket(self) -> AclSocket: ...
     def subscription_commands(self) -> list[Argv]: ...
@@ -146,13 +150,13 @@ class DenialRecord:
     user: str
     client: str
     count: int
-    began_s: float  # monotonic
+    began_s: float  # monotonic time of the first occurrence
 
 
 @dataclass
 class _AuthFailures:
-    count: int = 0  # of wrong passwords
-    # Hashes of these.
+    count: int = 0  # the number of wrong passwords
+    # The hashes of the most recent wrong passwords.
     last: deque[str] = field(default_factory=lambda: deque(maxlen=AUTH_FAILURES_FREE))
     next_s: float = 0.0  # when the next password may be checked
 
@@ -160,20 +164,21 @@ class _AuthFailures:
 class AuthThrottle:
     """Throttles password guessing, for each pair of user and client address.
 
-    After AUTH_FAILURES_FREE wrong passwords, one password is checked every
-    AUTH_THROTTLE_INTERVAL_S. A correct one waits too: if it were answered at once, an attacker
-    would not have to wait for a refusal. Other addresses and other users are not delayed.
+    After AUTH_FAILURES_FREE wrong passwords, only one password is checked every
+    AUTH_THROTTLE_INTERVAL_S. A correct password waits too. If it were accepted at once, an attacker
+    would know from any delay that a guess is wrong. Other addresses and other users are not
+    delayed.
 
     Repeats of the last wrong passwords are not throttled. So an application that retries an old
     password all day delays nobody.
 
-    The caller holds a lock.
+    This class is not thread-safe, so the caller holds a lock.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # By host and user, the latest last. Unknown names all count as "", so that invented names
-        # can't evict the others.
+        # The failures by (host, user), with the most recent last. All unknown user names count as
+        # "", so that an attacker can't push out other entries by inventing names.
         self._failures: OrderedDict[tuple[str, str], _AuthFailures] = OrderedDict()
 
     def delays(self, source: tuple[str, str], attempt_hash: str) -> bool:
@@ -184,9 +189,9 @@ class AuthThrottle:
         return attempt_hash not in failures.last
 
     def reserve_attempt(self, source: tuple[str, str], attempt_hash: str) -> float:
-        """Reserve an attempt; returns the seconds until this password may be checked.
+        """Reserve a time for checking this password, and return the seconds to wait until then.
 
-        Raises WrongPasswordError if too many wait already.
+        Raises WrongPasswordError if too many attempts are waiting already.
         """
         if not self.delays(source, attempt_hash):
             return 0.0
@@ -200,7 +205,7 @@ class AuthThrottle:
         return pause_s
 
     def record_failure(self, source: tuple[str, str], attempt_hash: str) -> int:
-        """Count a wrong password; returns how many there were."""
+        """Count a wrong password, and return the number of failures from this source so far."""
         failures = self._failures.setdefault(source, _AuthFailures())
         self._failures.move_to_end(source)
         if len(self._failures) > ADDRESSES_MAX:
@@ -216,7 +221,10 @@ class AuthThrottle:
 
 
 def open_users_warning(settings: Settings, users: Iterable[User]) -> str:
-    """A warning if ``default`` is closed, but other hosts need no password for one of these users."""
+    """Return a warning if ``default`` needs a login, but remote hosts can use a ``nopass`` user.
+
+    Returns "" if there is nothing to warn about.
+    """
     by_name = {user.name: user for user in users}
     default = by_name.pop(DEFAULT_USER, None)
     requires_login = settings.has_password or (default is not None and not default.is_open)
@@ -260,12 +268,17 @@ def disabling_rules(commands: Iterable[str]) -> list[bytes]:
         else:
             rules.append(b"-" + os.fsencode(name))
     if b"-del" in map(bytes.lower, rules):
-        rules.append(b"-delete")  # its name in the plain-text protocol
+        rules.append(b"-delete")  # the plain-text protocol calls DEL by this name
     return rules
 
 
 def _with_early_line(user: User | None, line: User) -> User:
-    """A replicated user with the passwords of its line, and its rights if it could grant itself those."""
+    """Combine a replicated user with its line in this node's ACL file, which is not applied yet.
+
+    The line matters only if the stored user is missing or has no password. The result then has the
+    line's passwords. It also has the line's permissions if the stored user is missing, or may
+    change users and so could grant itself those permissions anyway.
+    """
     if user is None:
         return line
     if not (user.is_open or is_default_without_password(user)):
@@ -281,7 +294,8 @@ class AccessControl:
     ) -> None:
         """Read the password file. Raises PasswordFileError.
 
-        ``has_caught_up`` reports whether the node has applied everything committed before it started.
+        ``has_caught_up`` reports whether the node has applied everything that was committed before
+        it started.
         """
         self._has_caught_up = has_caught_up
         self._machine = machine
@@ -289,22 +303,27 @@ class AccessControl:
         self._is_optional = settings.access_optional
         self._is_witness = settings.witness
         self._sentinel_needs_auth = settings.sentinel_auth
-        self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
+        self._hosts: set[tuple[str, str]] = set()  # the (host, kind of login) pairs logged so far
         self._peer_port = settings.advertise_peer_port
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
-        # For lines of this node's files that are not applied yet: see ``kvstore/watchdog/user_files.py``.
-        self.locked_names: frozenset[str] = frozenset()  # these users need a password here
-        self.early_lines: Mapping[str, User] = {}  # by name; they count for trusted clients
+        # ``kvstore/watchdog/user_files.py`` sets the next two fields while this node's ACL file has
+        # lines that are not applied to the replicated users yet.
+        self.locked_names: frozenset[str] = frozenset()  # users that need a password on this node
+        # The unapplied lines that already count on this node, by user name. Only trusted clients
+        # can log in with them.
+        self.early_lines: Mapping[str, User] = {}
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
-        # Of this node's own passwords for ``default``: that one, and those of the file.
+        # The hashes of this node's own passwords for ``default``, from requirepass and the password
+        # file.
         self.node_hashes: tuple[str, ...] = self._requirepass_hashes
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
         # Held while clients are assigned their users, so that none misses a change.
         self._lock = threading.Lock()
-        # Parsed users by name, each with its source: the stored text, and what this node adds.
+        # A cache of parsed users by name. Each is stored with the inputs that it was built from, so
+        # that ``find_user`` can tell when it is outdated.
         self._users: dict[str, tuple[object, User]] = {}
         self._throttle = AuthThrottle(machine.clock)
         self.reload_password_file()
@@ -315,7 +334,7 @@ class AccessControl:
         """Read the password file; returns whether it has changed. Raises PasswordFileError."""
         if self._password_file is None:
             return False
-        # Nobody sees blanks at the end of a line, so the password counts without them too.
+        # Trailing whitespace is invisible, so each password is accepted with and without it.
         lines = read_passwords(self._password_file)
         passwords = dict.fromkeys(text for line in lines for text in (line, line.rstrip()))
         hashes = tuple(hash_password(each.encode()) for each in passwords)
@@ -326,7 +345,10 @@ class AccessControl:
         return True
 
     def find_user(self, name: str) -> User | None:
-        """Return the user of this name as this node admits it. A single lookup needs no store lock."""
+        """Return the replicated user with this node's own passwords and disabled commands added.
+
+        Returns None if there is no such user. Needs no store lock.
+        """
         text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self.node_hashes if name == DEFAULT_USER else ()
         is_locked, line = name in self.locked_names, self.early_lines.get(name)
@@ -337,7 +359,7 @@ class AccessControl:
         user = replicated_user(name, text)
         if line is not None:
             user = _with_early_line(user, line)
-        if user is not None:  # else somebody could fill the memory with names
+        if user is not None:  # don't cache unknown names, which could fill the memory
             if hashes or is_locked:
                 passwords = tuple(dict.fromkeys((*user.passwords, *hashes)))
                 user = replace(user, needs_password=True, passwords=passwords)
@@ -364,7 +386,7 @@ class AccessControl:
             )
 
     def would_log_in_by_default(self, client: AclClient) -> bool:
-        """Whether a new connection like this one would have its user now, without a login."""
+        """Return whether this client would get its current user without AUTH if it reconnected."""
         user, present = self.find_user(DEFAULT_USER), client.user
         assert user is not None
         is_open = user.is_on and (self._needs_no_login(client, user) or self._is_optional)
@@ -375,7 +397,8 @@ class AccessControl:
 
     def _is_trusted(self, client: AclClient) -> bool:
         """Whether the client may use an account that has no password."""
-        # Redis' protected mode ends once ``default`` has a password.
+        # As in Redis, protected mode ends once ``default`` has a password. That holds only for a
+        # single node.
         is_protected = self._is_protected and not (self._is_single_node and self._requires_login)
         return not (is_protected and client.socket.is_untrusted_remote)
 
@@ -390,13 +413,18 @@ class AccessControl:
         pause_s = self._try_to_log_in(client, name, password)
         if pause_s:
             if not client.socket.sleep_while_connected(pause_s):
-                raise WrongPasswordError  # unchecked, or hanging up would shorten the wait
+                # Fail without checking the password. Otherwise an attacker could shorten the wait
+                # by disconnecting.
+                raise WrongPasswordError
             self._try_to_log_in(client, name, password, has_waited=True)
 
     def _try_to_log_in(
         self, client: AclClient, name: bytes, password: bytes, *, has_waited: bool = False
     ) -> float:
-        """Returns 0 on success, or the seconds to wait first. Raises WrongPasswordError."""
+        """Try to log in. Returns 0 on success, or the seconds to wait before trying again.
+
+        Raises WrongPasswordError if the login fails.
+        """
         attempt_hash = hash_password(name + b" " + password)
         self._preload_users([decode_arg(name)])
         with self._lock:
@@ -419,16 +447,17 @@ class AccessControl:
             log.warning(
                 "wrong password user=%s from=%s count=%d", shown, client.socket.origin, count
             )
-        if self._is_witness:  # the other nodes may know this password
+        if self._is_witness:  # a witness has no users, so another node may accept the login
             raise WrongPasswordError(UNKNOWN_AT_WITNESS)
         raise WrongPasswordError
 
     def on_users_changed(self, clients: Sequence[AclClient]) -> None:
-        """Refresh the clients' users after an ACL change.
+        """Refresh each client's user after an ACL change.
 
-        A client is disconnected if its user is gone, or may no longer use the client's
-        subscriptions. So is one that may have got in only because this node had not caught up yet:
-        the change is older than its connection.
+        A client is disconnected if its user was deleted, or may no longer use the client's
+        subscriptions. It is also disconnected if this node is still catching up with the log and
+        the change makes logins stricter. Such a change is older than the connection, so the client
+        may have got in only because the node lagged.
         """
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
         is_replay = not (self._is_optional or self._has_caught_up())
@@ -450,8 +479,8 @@ class AccessControl:
     def check_subscriptions(self, client: AclClient) -> None:
         """Disconnect a client that has a subscription without the permission for it.
 
-        Called when its user changes, and when it subscribes, so the order of the two does not
-        matter.
+        This is called both when the client's user changes and when the client subscribes, so a race
+        between the two is harmless.
         """
         if not client.is_unrestricted and any(
             self.refusal(client, argv) for argv in client.subscription_commands()
@@ -462,7 +491,7 @@ class AccessControl:
 
     @property
     def _requires_login(self) -> bool:
-        """Whether clients have to log in. If not, only local or certified clients are served."""
+        """Whether ``default`` is off or needs a password, so that clients have to log in."""
         default = self.find_user(DEFAULT_USER)
         return default is None or not default.is_on or default.needs_password
 
@@ -472,7 +501,10 @@ class AccessControl:
         return self._requires_login and not self._sentinel_needs_auth
 
     def unauthenticated_error(self, text: str = "Authentication required.") -> AccessError:
-        """The error for an unauthenticated client; ``text`` if it needs a password."""
+        """Return the error for an unauthenticated client.
+
+        It is NOAUTH with ``text`` if a login is required, and otherwise the protected-mode error.
+        """
         error = AccessError(text) if self._requires_login else StrangerError(_NO_PASSWORD_ERROR)
         error.peer_port = self._peer_port
         return error
@@ -491,7 +523,8 @@ class AccessControl:
                 None if may_ask and self.allows_anonymous_sentinel else self.unauthenticated_error()
             )
         denial = user.denial(spec, argv)
-        if denial is None or spec.name == "ONCE":  # the requests of a batch are checked one by one
+        # the commands inside a batch get their own checks
+        if denial is None or spec.name == "ONCE":
             return None
         if denial.option:
             text = f"{denial.option} option of SORT denied due to insufficient ACL permissions."
@@ -507,13 +540,13 @@ class AccessControl:
         return ForbiddenError(text, denial.reason, denial.object)
 
     def refusal(self, client: AclClient, argv: Argv) -> KVError | None:
-        """``permission_error`` for a check that is final: it records a denial."""
+        """Return the error if the client may not send this request, and record it in ACL LOG."""
         error = self.permission_error(client, lookup(argv), argv)
         self.record_denial(client, error)
         return error
 
     def record_denial(self, client: AclClient, error: KVError | None) -> None:
-        """Record in ACL LOG and in the log that a client gets this error, if it is a denial."""
+        """If ``error`` is a permission error, record it in ACL LOG and in the server's log."""
         if not (isinstance(error, ForbiddenError) and error.reason):
             return
         name = client.user.name if client.user is not None else ""
@@ -532,7 +565,7 @@ class AccessControl:
             self._machine.clock.now_s(),
             "toplevel" if client.queue is None else "multi",
         )
-        for record in self.denials.copy():  # other threads add to them
+        for record in self.denials.copy():  # copy, because other threads may append
             known = record.reason, record.context, record.object, record.user
             if known == (reason, context, what, user) and now_s - record.began_s < DENIAL_REPEATS_S:
                 record.count += 1

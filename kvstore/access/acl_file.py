@@ -1,7 +1,9 @@
 """Reads a Redis ACL file, such as ``users.acl``: one line ``user NAME RULE...`` for each user.
 
 Rule 1: each line describes its user completely, as in Redis. That holds for ``default`` too.
-Rule 2: one wrong line refuses the whole file, and the error lists each by its number.
+
+Rule 2: if any line is wrong, the whole file is refused. The error lists the wrong lines by number.
+
 Rule 3: an error never shows a word that may be a password, or a part of one.
 
 Used by ``--acl-file`` and by ``kv-cluster import``.
@@ -35,7 +37,7 @@ NO_ADMINISTRATOR: Final = (
 )
 _SNIFFED_BYTES: Final = 64 * 1024
 _FIRST_USER: Final = re.compile(rb"(\s*#[^\r\n]*[\r\n])*\s*user[ \t]", re.IGNORECASE)
-# What envsubst, Kubernetes and Helm replace.
+# Matches the placeholders that envsubst, Kubernetes and Helm should have replaced.
 _PLACEHOLDER: Final = re.compile(
     rb"\$\{\w[^}]{0,99}\}|\$\([A-Z_]\w*\)|\{\{.{0,99}\}\}|[>#]\$[A-Z]+_[A-Z_]+\b"
 )
@@ -49,11 +51,12 @@ class AclFileError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class AclLine:
-    """A user of the file."""
+    """One line of an ACL file, parsed into its user."""
 
     number: int
     user: User
-    password: str = field(repr=False)  # one of the user's that the line has in clear text, or ""
+    # The first of the user's passwords that the line gives in clear text, or "".
+    password: str = field(repr=False)
 
 
 def is_acl_file(path: Path) -> bool:
@@ -63,7 +66,8 @@ def is_acl_file(path: Path) -> bool:
     if not path.is_file():
         return False
     with path.open("rb") as file:
-        start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")  # also UTF-16, for its error
+        # Drop zero bytes to recognize a UTF-16 file too, which then gets a helpful error.
+        start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")
     return bool(_FIRST_USER.match(start.lstrip(BOM_UTF8 + b"\xfe\xff")))
 
 
@@ -89,7 +93,10 @@ def read_user_lines(settings: Settings, *, may_be_empty: bool = True) -> list[Ac
 
 
 def read_first_users(settings: Settings) -> list[AclLine]:
-    """``read_user_lines`` for a node that will apply them: they must admit an administrator."""
+    """Read the users that this node is about to apply from its ACL file or redis.conf.
+
+    Raises AclFileError unless at least one of them could log in and change users.
+    """
     lines = read_user_lines(settings, may_be_empty=settings.redis.is_single_node)
     origins = [origin for origin, _ in settings.redis.users]
     if settings.acl_file is not None:
@@ -136,13 +143,16 @@ def has_administrator(users: Iterable[User]) -> bool:
 
 
 def is_default_without_password(user: User) -> bool:
-    """Whether this is ``default``, and would be an administrator if it had the password that it needs."""
+    """Return whether this is ``default`` with the right to change users, but no way to log in.
+
+    Such a user requires a password and has none, until a password file supplies one.
+    """
     has_no_login = user.needs_password and not user.passwords
     return user.name == DEFAULT_USER and has_no_login and may_change_users(user)
 
 
 def _parse(data: bytes) -> list[AclLine]:
-    """Raises ValueError."""
+    """Parse the contents of an ACL file. Raises ValueError."""
     if len(data) > ACL_FILE_BYTES_MAX:
         raise ValueError(f"an ACL file may have {ACL_FILE_BYTES_MAX >> 20} MiB at most")
     data = strip_bom(data)
@@ -151,7 +161,7 @@ def _parse(data: bytes) -> list[AclLine]:
     found: dict[str, AclLine] = {}
     errors = []
     for number, raw in enumerate(data.splitlines(), 1):
-        text = raw.removeprefix(BOM_UTF8).strip()  # files may have been joined
+        text = raw.removeprefix(BOM_UTF8).strip()  # concatenated files have a BOM in the middle
         if not text or text.startswith(b"#"):
             continue
         try:
@@ -168,7 +178,7 @@ def _parse(data: bytes) -> list[AclLine]:
 
 
 def _parse_line(number: int, text: bytes) -> AclLine:
-    """Raises ValueError."""
+    """Parse one line of an ACL file. Raises ValueError."""
     _check_characters(text)
     if _PLACEHOLDER.search(text):
         raise ValueError(
@@ -179,7 +189,7 @@ def _parse_line(number: int, text: bytes) -> AclLine:
 
 
 def _parse_arguments(number: int, words: Sequence[bytes]) -> AclLine:
-    """Raises ValueError."""
+    """Parse the words ``user NAME RULE...``. Raises ValueError."""
     keyword, *args = words
     if keyword.lower() != b"user" or not args:
         raise ValueError("expected `user NAME RULE...`, all on one line and without quotes")
@@ -212,13 +222,14 @@ def _check_characters(text: bytes) -> None:
 
 
 def _describe_wrong_rule(user: User, rules: Sequence[bytes]) -> str:
-    """Which rule is the first wrong one, and why."""
+    """Describe the first invalid rule: its position in the line, and what is wrong with it."""
 
     def reason(count: int) -> str:
         try:
             with_rules(user, rules[:count])
         except BadRequestError as error:
-            # The text before the reason quotes the rule. A selector may still be closed later.
+            # Keep only the reason, because the text before it quotes the rule, which may be a
+            # password. An unmatched parenthesis is no error yet, as a later rule may close it.
             return "" if str(error).startswith("Unmatched") else str(error).rpartition("': ")[2]
         return ""
 
@@ -231,6 +242,7 @@ def _describe_wrong_rule(user: User, rules: Sequence[bytes]) -> str:
         why = "a comment needs a line of its own, and #HASH needs 64 hexadecimal digits"
     elif why == "Syntax error":
         why = "not an ACL rule. A password begins with >, and has no spaces or quotes around it"
-    # Directly after a password, even "-word" may be the rest of it.
+    # Show the rule only if it can't be part of a password. After a password with a space in it,
+    # even "-word" might be.
     is_safe = rule[:1] in (b"+", b"-") and before[:1] in _PERMISSION_SIGNS
     return f"word {count + 2}{f' ({printable(rule)})' if is_safe else ''}: {why}"

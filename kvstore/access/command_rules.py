@@ -1,14 +1,16 @@
-"""ACL categories, and the rules that allow or deny commands: ``+get``, ``-@admin``, ``+config|get``.
+"""ACL categories, and the rules that allow or deny commands, such as ``+get`` or ``-@admin``.
 
-A rule is a sign and a *target*, in lower case. A target is a category, a command, a subcommand, or a
-command with its first argument (``select|0``, which can only be allowed).
+A rule is a sign and a *target*, in lower case. A target is a category, a command, a subcommand, or
+a command with its first argument (``select|0``, which can only be allowed).
 
 Rule 1: the last rule that covers a command decides. If none does, the command is denied.
-Rule 2: rules may name commands of Redis and Valkey that this server lacks. They are kept, so that they
-apply if a later version adds the command.
+
+Rule 2: rules may name commands of Redis and Valkey that this server lacks. They are kept, so that
+they apply if a later version adds the command.
+
 Rule 3: rules about modules are accepted and dropped, since this server never loads a module.
 
-Pure. ``kvstore/access/users.py`` has the other rules of a user.
+This module does no I/O. ``kvstore/access/users.py`` handles the other kinds of ACL rules.
 """
 
 from __future__ import annotations
@@ -27,13 +29,13 @@ from kvstore.protocol.unsupported_commands import (
     NEWER_COMMANDS,
 )
 
-# What ACL CAT lists.
+# The categories that ACL CAT lists.
 CATEGORIES: Final[Sequence[str]] = [
     *("keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap"),
     *("hyperloglog", "geo", "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous"),
     *("connection", "transaction", "scripting"),
 ]
-# Of a group, or of a command that has another category than its group.
+# A command's ACL category is normally the name of its group. These commands and groups differ.
 _OWN_CATEGORIES: Final = {
     **dict.fromkeys(("SORT", "SORT_RO"), "list"),
     "generic": "keyspace",
@@ -42,7 +44,7 @@ _OWN_CATEGORIES: Final = {
     "server": "",
     "sorted-set": "sortedset",
 }
-# HELP does not inherit these from its command.
+# A HELP subcommand does not inherit these categories from its command.
 _NOT_FOR_HELP: Final = frozenset(("read", "write", "admin", "dangerous", "pubsub"))
 
 
@@ -60,7 +62,8 @@ def categories_of(spec: CommandSpec, subcommand: str = "") -> set[str]:
     if subcommand in spec.write_subcommands:
         found.add("write")
     found |= spec.extra_categories
-    # HANDOVER is no command of Redis, and all of it is for operators.
+    # Commands with the flag ``reads_all``, such as HANDOVER, are for operators only, so their HELP
+    # keeps all categories.
     return found - _NOT_FOR_HELP if subcommand == "HELP" and "reads_all" not in flags else found
 
 
@@ -82,12 +85,13 @@ def _build_rule_target_table() -> dict[str, frozenset[str]]:
     return {target: frozenset(names) for target, names in covered.items()}
 
 
-# The commands and subcommands that each target covers. First arguments are not in here.
+# The commands and subcommands that each rule target covers. Targets with a first argument, such as
+# ``select|0``, are not listed.
 _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
-# The cluster level that each newer target needs. An older member would ignore a rule with it, and
-# the whole selector around that. A new command has the level of its declaration. A new subcommand
-# gets a row.
+# The cluster level from which a rule may name each newer target. An older member would ignore such
+# a rule, and any selector that contains it. A new command gets its level from its declaration, but
+# a new subcommand must be added here.
 _TARGET_LEVELS: Final[Mapping[str, int]] = {
     **dict.fromkeys(("@array", *map(str.lower, NEWER_COMMANDS)), 8),
     **dict.fromkeys(("top", "memory|overview", "memory|scan"), 9),
@@ -123,13 +127,13 @@ def parse_rule(arg: bytes) -> str | None:
 
 
 def level_of_rule(rule: str) -> int:
-    """The cluster level from which all members know what a rule names; 0 if they always have."""
+    """Return the cluster level that this rule needs, or 0 if all versions know its target."""
     target = rule[1:]
     return max(_TARGET_LEVELS.get(name, 0) for name in (target, target.partition("|")[0]))
 
 
 def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
-    """Equivalent rules, without those that later ones override and those that change nothing.
+    """Remove the rules that later rules override, and those that have no effect.
 
     ``rules`` begins with +@all or -@all, and so does the result.
     """
@@ -163,7 +167,7 @@ def commands_allowed_by(rules: Iterable[str]) -> set[str]:
 
 
 def is_allowed(allowed: set[str], spec: CommandSpec, first_argument: bytes) -> bool:
-    """Whether a result of ``commands_allowed_by`` includes a request."""
+    """Return whether ``allowed``, a result of ``commands_allowed_by``, permits this request."""
     name = spec.name.lower()
     if name in allowed and not spec.subcommands:
         return True
@@ -177,7 +181,10 @@ def _commands_of_rule_target(target: str) -> frozenset[str]:
 
 
 def _includes_rule_target(names: set[str], target: str) -> bool:
-    """Whether these commands include all that a target covers. A command includes its first arguments."""
+    """Return whether ``names`` includes every command that the rule target covers.
+
+    A target such as ``select|0`` is included if its whole command is.
+    """
     if target in _COVERED:
         return _COVERED[target] <= names
     return target in names or target.partition("|")[0] in names

@@ -1,11 +1,12 @@
-"""The stored passwords of ``default`` that may be copies from a node's password file.
+"""Finds stored passwords of ``default`` that may be copies from a node's password file.
 
-Up to 0.9.0, every ``ACL SETUSER default`` stored the node's own passwords in the replicated user.
-Such a copy looks like a password that the command was given. So when the cluster reaches
-PASSWORD_SOURCES_LEVEL, the store keeps that user's text of then in ``OLD_DEFAULT_USER``. Its passwords
-are *suspects* until they are removed, or a command gives them again.
+In versions up to 0.9.0, ``ACL SETUSER default`` also stores the node's own passwords in the
+replicated user. Such a copy can't be told from a password that was set on purpose. So when the
+cluster reaches PASSWORD_SOURCES_LEVEL, the store saves that user's rules in ``OLD_DEFAULT_USER``.
+The passwords in those rules are *suspects* until they are removed, or a command sets them again.
 
-Pure. ``kvstore/watchdog/password_checks.py`` removes the certain copies, and reports the other suspects.
+This module does no I/O. ``kvstore/watchdog/password_checks.py`` removes the suspects that are
+certainly copies, and reports the others.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _DEFAULT: Final = DEFAULT_USER.encode()
 
 
 def suspects(store: KeyValueStore) -> set[str]:
-    """The hashes of the stored passwords of ``default`` that may be copies."""
+    """Return the hashes of the passwords of ``default`` that may be copies from a password file."""
     stored = _hashes(store.system_value(USER + _DEFAULT))
     if store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:
         return stored & _hashes(store.system_value(OLD_DEFAULT_USER))
@@ -30,7 +31,7 @@ def suspects(store: KeyValueStore) -> set[str]:
 
 
 def without_hashes(text: bytes, hashes: Collection[str]) -> bytes | None:
-    """A stored user's text without these passwords; None if it has none of them."""
+    """Remove these password hashes from a user's stored rules. Returns None if it has none of them."""
     rules = {b"#" + each.encode() for each in hashes}
     kept = b" ".join(rule for rule in text.split(b" ") if rule not in rules)
     return None if kept == text else kept

@@ -1,14 +1,18 @@
 """Compares the users of an ACL file, or of a redis.conf, with the replicated users.
 
-A user may differ from its line because the line was edited, or because ``ACL SETUSER`` has changed
-the user. To tell which, the state has a *record* of the line that was last applied.
+A user may differ from its line in the file because the line was edited, or because ``ACL SETUSER``
+has changed the user. To tell which, the replicated state keeps a *record* of the line that was last
+applied.
 
-Rule 1: a line has changed only if it differs from its record. So a line that nobody has touched never
+Rule 1: a line counts as changed only if it differs from its record. So an unedited line never
 brings back a password that a command has removed.
-Rule 2: a user that the cluster was founded with is its own record, until its first change.
-Rule 3: a user without a line and without a record is none of the file's business.
 
-Pure. ``kvstore/watchdog/user_files.py`` acts on the changes.
+Rule 2: a user that was created at the cluster's bootstrap serves as its own record, until the user
+first changes.
+
+Rule 3: a user with neither a line nor a record is not managed by the file, and is left alone.
+
+This module does no I/O. ``kvstore/watchdog/user_files.py`` acts on the changes.
 """
 
 from __future__ import annotations
@@ -23,7 +27,8 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, USER
 
-# Before the record of a line that was seen, but not applied; alone, for such a removal.
+# This prefix marks the record of a line that was seen but *held back*, not applied. A record that
+# consists of the prefix alone marks a removal that was held back.
 HELD: Final = b"? "
 
 
@@ -31,17 +36,20 @@ class LineChange(NamedTuple):
     """A line that was added, edited or removed since it was last applied."""
 
     name: str
-    line: User | None  # None: it was removed
-    record: User | None  # None: it was added
+    line: User | None  # the line in the file; None if it was removed
+    record: User | None  # the line as it was last applied; None if it is new
     stored: User | None  # the replicated user
-    is_held: bool  # this very line, or its removal, has been held back
+    is_held: bool  # whether this same change was seen before and not applied
 
     @property
     def _current(self) -> User | None:
         return self.stored or replicated_user(self.name, None)
 
     def has_effect(self, node_hashes: Collection[str]) -> bool:
-        """Whether the user is as the file says. ``default`` may have passwords from ``node_hashes``."""
+        """Return whether the replicated user already matches the file.
+
+        ``node_hashes`` are this node's own passwords, which count as passwords of ``default``.
+        """
         wanted, current = self.line or replicated_user(self.name, None), self._current
         if wanted is None or current is None:
             return wanted is current
@@ -60,30 +68,31 @@ class LineChange(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        """Whether the line was removed, and its user is off."""
+        """Whether the line was removed from the file, and its user is disabled anyway."""
         return self.line is None and self.stored is not None and not self.stored.is_on
 
     @property
     def locks(self) -> bool:
-        """Whether the line admits nobody without a password."""
+        """Whether the line disables its user or requires a password."""
         return self.line is not None and not self.line.is_open
 
     @property
     def may_undo_a_command(self) -> bool:
-        """Whether the line could bring back what a command has removed, if that left no record.
+        """Whether applying the line might undo an ACL command that left no record.
 
-        Versions before 0.10.0 left none.
+        Versions before 0.10.0 keep no records, so a line without one may be older than the user.
         """
         return self.line is not None and self.record is None and not self.is_open
 
     @property
     def result(self) -> User | None:
-        """The user to store, so that the change is applied; None to store none."""
+        """The user to store in order to apply this change, or None to delete the stored user."""
         if self.line is not None or self.name != DEFAULT_USER:
             return self.line
         if self.stored is None or self.record is None or _is_same(self.stored, self.record):
             return None
-        # A command has changed ``default`` too. To reset it would open the node.
+        # The line of ``default`` was removed, but a command has changed that user too. Resetting it
+        # would leave the node without a password, so remove only the line's passwords.
         kept = (each for each in self.stored.passwords if each not in self.record.passwords)
         return replace(self.stored, passwords=tuple(kept))
 
@@ -91,9 +100,12 @@ class LineChange(NamedTuple):
 def line_changes(
     store: KeyValueStore, lines: Iterable[User], named: Iterable[str]
 ) -> list[LineChange]:
-    """The changes of a file with these ``lines``. ``named`` is the result of ``recorded_names``."""
+    """Return the lines that were added, edited or removed since they were last applied.
+
+    ``lines`` are the users in the file. ``named`` is the result of ``recorded_names``.
+    """
     by_name: dict[str, User | None] = dict.fromkeys(named)
-    # As they would be stored, so that two spellings of the same rules are equal.
+    # Convert the lines to their stored form, so that two spellings of the same rules are equal.
     by_name |= {each.name: parse_stored_user(each.name, each.stored_text) for each in lines}
     changes = []
     for name, line in by_name.items():
@@ -109,14 +121,15 @@ def line_changes(
 
 
 def recorded_names(store: KeyValueStore) -> list[str]:
-    """The names of the users that have a record. The caller holds the store lock."""
+    """Return the names of the users whose file line is recorded. The caller holds the store lock."""
     first = filter(store._is_first_user, store.user_names())
     return sorted(map(decode_arg, {*first, *store._file_user_names()}))
 
 
 def first_text(store: KeyValueStore, name: bytes) -> bytes:
-    """The stored text of a user that is as the cluster was founded with it; else empty."""
-    text = store.system_value(USER + name)  # first: another thread may be applying
+    """Return a user's stored rules if they are unchanged since the bootstrap, and b"" otherwise."""
+    # Read the text before the check, because another thread may change the user in between.
+    text = store.system_value(USER + name)
     return text if text and store._is_first_user(name) else b""
 
 

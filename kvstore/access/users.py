@@ -5,15 +5,19 @@ Its ``text`` has the same rules in canonical order, with hashes in place of pass
 the state hold its ``stored_text``, which means the same to nodes of all versions
 (``kvstore/access/rule_format_compat.py``).
 
-Rule 1: what no rule allows is forbidden.
-Rule 2: the last command rule that covers a command decides.
-Rule 3: a user may do what one of its *selectors* allows alone, as ``(%R~config:* +get)``, besides
-what it may do by its other rules.
-Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
+Rule 1: anything that no rule allows is forbidden.
 
-Pure. ``kvstore/access/command_rules.py`` has the rules for commands,
-``kvstore/access/access_control.py`` authenticates clients, and ``kvstore/server_commands/acl_commands.py``
-has the commands.
+Rule 2: the last command rule that covers a command decides.
+
+Rule 3: a request is allowed if either the user's root permissions or a single *selector*, such as
+``(%R~config:* +get)``, allow all of it.
+
+Rule 4: a single key pattern must grant all the access that a command needs to a key. A read pattern
+and a write pattern don't add up to read-write access.
+
+This module does no I/O. ``kvstore/access/command_rules.py`` has the rules for commands,
+``kvstore/access/access_control.py`` authenticates clients, and
+``kvstore/server_commands/acl_commands.py`` implements the ACL command.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.version import SELECTORS_LEVEL, USERS_LEVEL
 
-USER_BYTES_MAX: Final = 64 * 1024  # of a user's text
+USER_BYTES_MAX: Final = 64 * 1024  # the size limit for one user's rules
 
 
 class Denial(NamedTuple):
@@ -55,8 +59,8 @@ class Denial(NamedTuple):
 
     reason: Literal["command", "key", "channel"]
     object: str
-    at: int = 0  # which of the keys or channels of the request this is
-    option: str = ""  # of SORT, whose argument this is
+    at: int = 0  # the index of the denied key or channel among the request's keys or channels
+    option: str = ""  # "GET" or "BY", if the pattern of that SORT option was denied
 
 
 _WRITE_FLAGS: Final = ("insert", "update", "delete")
@@ -65,7 +69,10 @@ _WRITE_FLAGS: Final = ("insert", "update", "delete")
 
 
 def key_flags(spec: CommandSpec, argv: Argv) -> tuple[str, str]:
-    """What the request does with its first key, and with each other one (COMMAND GETKEYSANDFLAGS)."""
+    """Return the key-spec flags for a request's first key and for its other keys.
+
+    These are the flags that COMMAND GETKEYSANDFLAGS reports.
+    """
     if spec.key_flags:
         return spec.key_flags[0], spec.key_flags[-1]
     if not spec.flags & {"write", "script"} or spec.name.endswith("_RO"):
@@ -78,10 +85,10 @@ def key_flags(spec: CommandSpec, argv: Argv) -> tuple[str, str]:
 
 
 def _required_key_access(spec: CommandSpec, argv: Argv) -> list[str]:
-    """The access that a request needs to its first key, and to the others: "R", "W" or "RW".
+    """Return the access that a request needs to its first key and to its other keys.
 
-    It is "" if the request asks only whether a key exists, or how large it is. Any access to the
-    key allows that.
+    Each is "R", "W" or "RW". It is "" if the request asks only whether a key exists or how large it
+    is, which any kind of access allows.
     """
     return [
         "R" * ("access" in flags) + "W" * flags.endswith(_WRITE_FLAGS)
@@ -89,7 +96,7 @@ def _required_key_access(spec: CommandSpec, argv: Argv) -> list[str]:
     ]
 
 
-# The read commands that need read access to their keys, and FOLLOW. Not EXISTS, TYPE or KEYS.
+# The commands that reveal a key's value: FOLLOW, and most reads, but not EXISTS, TYPE or KEYS.
 _VALUE_READS: Final = frozenset(
     spec.name.lower()
     for spec in registry.TABLE
@@ -116,11 +123,12 @@ class User:
     name: str
     is_on: bool = False
     needs_password: bool = True
-    passwords: tuple[str, ...] = ()  # their SHA-256, in hexadecimal
+    passwords: tuple[str, ...] = ()  # SHA-256 hashes, in hexadecimal
     keys: tuple[tuple[str, bytes], ...] = ()  # access ("R", "W", "RW") and pattern
     channels: tuple[bytes, ...] = ()  # patterns
     command_rules: tuple[str, ...] = ("-@all",)
-    selectors: tuple[User, ...] = ()  # nameless, and of each only the last three fields count
+    # Each selector is a nameless User, of which only keys, channels and command_rules are used.
+    selectors: tuple[User, ...] = ()
 
     # ---- Authentication ----
 
@@ -157,7 +165,7 @@ class User:
         return found
 
     def _root_permissions_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
-        """Like ``denial``, without the selectors."""
+        """Return why the user's root permissions deny this request, or None. Ignores selectors."""
         if "no_auth" in spec.flags:
             return None
         first_argument = argv[1] if len(argv) > 1 else b""
@@ -179,7 +187,8 @@ class User:
             return None
         needed, needed_of_others = _required_key_access(spec, argv)
         for at, name in enumerate(names):
-            # Matching a longer name would be slow, and no key can have it.
+            # Deny overlong names without matching them, which would be slow. No such key can be
+            # written.
             if len(name) > KEY_BYTES_MAX or not self._can_access_key(name, needed):
                 return Denial("key", printable(name), at)
             needed = needed_of_others
@@ -202,22 +211,22 @@ class User:
         return self.denial(registry.lookup(argv), argv) is None
 
     def can_use_database(self, number: int | None) -> bool:
-        """Whether the user may be in this database; with None, in every one."""
+        """Return whether the user may SELECT this database. ``None`` asks about all databases."""
         select = [b"SELECT", b"" if number is None else b"%d" % number]
         return number == 0 or self.can_run(select)
 
     def can_read_key(self, key: bytes) -> bool:
-        """Whether the user's own rules, or one selector, allow a read command on this key's value."""
+        """Return whether the root permissions or a selector allow some command to read this key."""
         return any(each._can_access_key(key, "R") for each in self._reading_selectors)
 
     @property
     def can_read_all_keys(self) -> bool:
-        """Whether one pattern makes ``can_read_key`` true for every key."""
+        """Whether the user may read the value of every key, through the pattern ``*``."""
         return any(each.may_read_all for each in self._reading_selectors)
 
     @cached_property
     def _reading_selectors(self) -> Sequence[User]:
-        """Those of the user's own rules and its selectors that allow a command which reads values."""
+        """The permission sets (root and selectors) that allow some command that reads values."""
         everyone = self, *self.selectors
         return [each for each in everyone if not each._allowed_commands.isdisjoint(_VALUE_READS)]
 
@@ -233,7 +242,7 @@ class User:
 
     @cached_property
     def _key_matchers(self) -> Mapping[str, Sequence[Matcher]]:
-        """For each result of ``_required_key_access``, the patterns that grant all of it."""
+        """For each kind of access ("", "R", "W", "RW"), the matchers of the patterns that grant it."""
         compiled = [(access, compile_glob(pattern)) for access, pattern in self.keys]
         return {
             needed: [matches for access, matches in compiled if needed in access]
@@ -269,7 +278,7 @@ class User:
 
     @property
     def keys_text(self) -> str:
-        """As in the rules: ``~cached:* %R~config:*``."""
+        """The key patterns in the syntax of ACL rules, such as ``~cached:* %R~config:*``."""
         shown = (
             (b"~" if access == "RW" else b"%%%b~" % access.encode()) + pattern
             for access, pattern in self.keys
@@ -300,7 +309,10 @@ class User:
         return self.permissions_text(to_stored)
 
     def permissions_text(self, convert: Callable[[Sequence[str]], list[str]]) -> str:
-        """The rules for keys, channels, commands and selectors. ``convert`` gets those for commands."""
+        """Format the rules for keys, channels, commands and selectors.
+
+        ``convert`` transforms the list of command rules first, for example to their stored form.
+        """
         channels = (
             [self.channels_text] if b"*" in self.channels else ["resetchannels", self.channels_text]
         )
@@ -343,35 +355,36 @@ _EMPTY_SUBCOMMAND: Final = re.compile(rb"((?:^| )[-+][\w@-]+)\|(?= |\)?$)")
 
 
 def parse_stored_user(name: str, text: str) -> User:
-    """The user with this ``stored_text``. A rule that this version does not know allows nothing here."""
+    """Parse a user from its ``stored_text``. A rule that this version can't parse grants nothing."""
     builder = _UserBuilder(User(name), is_stored=True)
     for rule in _join_selectors(encode_arg(text).split(b" ")):
         try:
-            # Versions up to 0.6.0 took "+client|" for "+client", and stored it.
+            # Versions up to 0.6.0 accept "+client|" as "+client", and store it that way.
             builder.apply(_EMPTY_SUBCOMMAND.sub(rb"\1", rule))
         except BadRequestError:
-            # Another version wrote it. A command that is unknown here can't be sent here either, and without
-            # a selector the user may do less.
+            # Another version stored this rule. An unknown command rule can be skipped, because that
+            # command can't be sent here either. Skipping a selector only removes permissions. Any
+            # other unknown rule disables the user.
             if rule[:1] not in (b"+", b"-", b"("):
                 return User(name)
     return builder.build()
 
 
 def replicated_user(name: str, text: bytes | None) -> User | None:
-    """The user whose system key has this value. Without one, only ``default`` exists."""
+    """Parse a user from the value of its system key. If that is unset, only ``default`` exists."""
     if text:
         return parse_stored_user(name, decode_arg(text))
     return default_user() if name == DEFAULT_USER else None
 
 
 def without_commands(user: User, rules: Sequence[bytes]) -> User:
-    """The user with these rules, such as ``-flushall``, at the end of it and of each selector."""
+    """Return the user with rules such as ``-flushall`` appended to its root and to each selector."""
     selectors = tuple(with_rules(each, rules) for each in user.selectors)
     return replace(with_rules(user, rules), selectors=selectors)
 
 
 def hash_password(password: bytes) -> str:
-    """As Redis stores passwords: SHA-256 in hexadecimal."""
+    """Hash a password as Redis does, with SHA-256 in hexadecimal."""
     return hashlib.sha256(password).hexdigest()
 
 
@@ -388,7 +401,7 @@ def with_rules(user: User, rules: Iterable[bytes]) -> User:
         try:
             builder.apply(rule)
         except BadRequestError as error:
-            # The rule may have a password.
+            # Don't show a password in the error.
             shown = rule[:1] + b"..." if rule[:1] in (b">", b"<") else rule
             text = f"Error in ACL SETUSER modifier '{printable(shown)}': {error}"
             raise BadRequestError(text) from None
@@ -413,7 +426,7 @@ _HASH: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class _UserBuilder:
-    """A user while rules are applied. The cost of a rule does not depend on the rules before it."""
+    """Builds a User rule by rule. The time for one rule does not depend on the rules before it."""
 
     def __init__(self, user: User, *, is_stored: bool = False) -> None:
         self._is_stored = is_stored  # whether the rules come from the state
@@ -578,7 +591,7 @@ _SELECTOR_KEYWORDS: Final = frozenset((*_ALIASES, b"resetkeys", b"resetchannels"
 
 
 def _parse_selector(rule: bytes, *, is_stored: bool) -> User:
-    """What a rule such as ``(%R~config:* +get)`` allows."""
+    """Parse a selector such as ``(%R~config:* +get)`` into a nameless User."""
     builder = _UserBuilder(NO_PERMISSIONS_USER, is_stored=is_stored)
     for token in rule[1:-1].split():
         keyword = token.lower()
@@ -587,7 +600,8 @@ def _parse_selector(rule: bytes, *, is_stored: bool) -> User:
             or keyword in _SELECTOR_KEYWORDS
             or _is_database_rule(keyword)
         )
-        # In the stored text, a rule that ends with ")" would end the selector.
+        # A rule inside the selector must not end with ")". In the stored text, that would end the
+        # selector.
         if rule[-1:] != b")" or token[-1:] == b")" or not is_known:
             raise BadRequestError("Syntax error")
         builder.apply(token)
