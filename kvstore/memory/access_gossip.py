@@ -1,15 +1,17 @@
-"""Gossip of key access (LRU/LFU) between nodes, several times a second.
+"""Nodes tell each other which keys were accessed (for LRU and LFU), several times a second.
 
-It makes OBJECT agree on all nodes, and lets the primary, which alone chooses what to evict, see
-reads on other nodes.
+This makes OBJECT give the same answers on all nodes. It also lets the primary, which alone chooses
+the keys to evict, take reads on other nodes into account.
 
-A message has a kind, a flag for whether the sender counts accesses (LFU), and two columns. A broken
-link may lose it. Everything known is then resent in chunks, which also informs a node that has just
-started.
+A message has a kind, a flag that says whether the sender uses LFU, and two arrays of numbers. Keys
+are sent as *fingerprints*, which are short hashes. The kinds are:
 
-    NEW    fingerprints of keys accessed just now, with counts under LFU
-    KNOWN  fingerprints, each with its access time or count
-    SINCE  the time since which the data is complete, and the points of ``RevisionTimes``
+    NEW    the keys that were accessed just now; under LFU, also how often
+    KNOWN  keys, each with its last access time or its access count
+    SINCE  the time from which the access data is complete, and the points of ``RevisionTimes``
+
+A message can be lost when a connection breaks. The node then resends everything that it knows, in
+chunks. That also informs a node that has just started.
 """
 
 from __future__ import annotations
@@ -28,8 +30,8 @@ from raft.node import RaftNode
 
 KEY_ACCESS_MESSAGE: Final = b"USES"  # the app message's type
 _NEW, _KNOWN, _SINCE = b"N", b"K", b"S"
-_KEYS_PER_MESSAGE_MAX: Final = 5000  # so that heartbeats are not delayed
-_COUNT_MAX: Final = 255  # a byte
+_KEYS_PER_MESSAGE_MAX: Final = 5000  # a longer message would delay heartbeats
+_COUNT_MAX: Final = 255  # a count is sent as one byte
 
 
 class KeyAccessGossip:
@@ -38,12 +40,13 @@ class KeyAccessGossip:
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        self._gaps: Mapping[MemberId, int] = {}  # the node's counts of possible message losses
-        self._to_resend: Iterator[int] | None = None  # fingerprints; None: nothing to resend
+        # For each peer, how often messages to it may have been lost, as of the last resend.
+        self._gaps: Mapping[MemberId, int] = {}
+        self._to_resend: Iterator[int] | None = None  # the fingerprints left to resend, if any
 
     @property
     def is_resending(self) -> bool:
-        """Whether a peer has yet to get a part of what it may have missed."""
+        """Whether the access history is still being resent to peers that may have missed messages."""
         return self._to_resend is not None
 
     def cron(self) -> None:
@@ -57,7 +60,9 @@ class KeyAccessGossip:
             return
         used = key_access.flush(clock.now_ms(), store.revision, len(store))
         if store.cluster_level.level < KEY_ACCESS_LEVEL:
-            key_access.invalidate()  # older nodes send none, and would crash on this message
+            # Older nodes don't gossip, so this node's data is incomplete. They would also crash on
+            # such a message.
+            key_access.invalidate()
             return
         gaps = self._node.peers.message_gaps
         if not gaps:
@@ -95,7 +100,8 @@ class KeyAccessGossip:
         self, key_access: KeyAccessTracker, kind: bytes, first_column: bytes, second_column: bytes
     ) -> None:
         head = kind + b"%d" % key_access.is_lfu
-        # An older version started here by mistake must survive long enough to report that.
+        # Send only to peers whose version knows this message. A node that was started with an older
+        # version by mistake would crash on it, before it could report that it is too old.
         message = encode_payload(0, [KEY_ACCESS_MESSAGE, head + first_column, second_column])
         self._node.peers.broadcast(message, level=KEY_ACCESS_LEVEL)
 

@@ -1,13 +1,16 @@
-"""The consumer reserve: room in which the worker of a full node can put back the job that it took.
+"""The consumer reserve: extra room that lets a queue worker put a job back while the node is full.
 
-Rule 1: the reserve is for a connection that has just taken a job, and for no other. Any other write
-could be a producer's. A library that must write before it takes a job is refused and waits, as with
-Redis: admitting that write would let it take jobs whose retries are refused.
-Rule 2: that connection gets WRITES_PER_JOB writes of any kind, pushes too. If it got more, a worker
-whose child process is refused would go on taking jobs, and fail them all.
-Rule 3: a connection that has taken no job may not acknowledge one: see ``is_acknowledgment``.
+Rule 1: only a connection that has just popped a job may use the reserve, because any other write
+could be a producer's. A library that must write before it pops is refused and waits, as with Redis.
+If that write were admitted, the library would pop jobs that it then can't put back.
 
-Each node decides this from its own state, like all admission. Any thread. See docs/adr/0051.
+Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. With more, a
+worker whose child process is refused would keep popping jobs, and fail them all.
+
+Rule 3: a connection that has popped no job may not acknowledge one: see ``is_acknowledgment``.
+
+Each node decides this from its own state, like every admission check. Any thread may call this
+module. See docs/adr/0051.
 """
 
 from __future__ import annotations
@@ -26,9 +29,10 @@ from kvstore.scripts.script_batch import Ceilings
 from kvstore.state.store import Result
 from raft.node import RaftNode
 
-# By how much the data may grow on an almost full disk. The log and the state file each get a copy.
+# How much the data may grow on an almost full disk. The disk needs twice this amount, because both
+# the log and the state file get a copy.
 DISK_GROWTH_BYTES: Final = 2 << 20
-WRITES_PER_JOB: Final = 2  # one notes the job or its error, and one pushes it again
+WRITES_PER_JOB: Final = 2  # one to record the job or its error, and one to push it back
 
 _TAKING: Final = frozenset(
     name.encode() for name, spec in registry.COMMANDS.items() if "takes" in spec.flags
@@ -38,11 +42,12 @@ _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 
 
 def is_acknowledgment(commands: Iterable[Argv]) -> bool:
-    """Whether a transaction is Celery's acknowledgment, going by its writes and the names of their keys.
+    """Return whether a transaction is Celery's acknowledgment of a job, judging by its writes.
 
-    Celery sends that on another connection than those that pop and retry. Afterwards it would drop a
-    job whose retry was refused, and pop one that it can't note. A full Redis 7.0 prevents both by
-    refusing every transaction.
+    A full node must refuse this transaction, although it only deletes. Celery sends it on another
+    connection than the ones that pop and retry jobs. If it succeeded, Celery would drop a job whose
+    retry was refused, and then pop another job that it can't record. A full Redis 7.0 prevents both
+    by refusing every transaction.
     """
     match [argv for argv in commands if "write" in registry.lookup(argv).flags]:
         case [[b"ZREM", bytes(index), *_], [b"HDEL", bytes(jobs), *_]]:
@@ -51,7 +56,7 @@ def is_acknowledgment(commands: Iterable[Argv]) -> bool:
 
 
 class ReserveClaim:
-    """A connection's right to use the reserve."""
+    """Tracks whether one connection has just popped a job, and so may write while the node is full."""
 
     __slots__ = ("has_taken_job", "writes_left")
 
@@ -60,12 +65,15 @@ class ReserveClaim:
         self.writes_left = 0
 
     def record(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
-        """Record an executed request, also while there is room. It counts as one write at most."""
+        """Update the claim after a request was executed, whether or not the node is full.
+
+        A successful pop grants WRITES_PER_JOB writes. A request that adds data uses up one of them.
+        """
         if not (self.writes_left or _may_take(commands)):
             return  # the common case
         has_added = False
         for wrapped, (reply, _) in zip(commands, results, strict=False):
-            # A lazy reply is that of a read, or of a command that has yet to run.
+            # A lazy reply belongs to a read, or to a command that has not run yet.
             if isinstance(reply, KVError | LazyReply):
                 continue
             argv = registry.unwrap_session(wrapped)
@@ -78,7 +86,7 @@ class ReserveClaim:
 
 
 def _may_take(commands: Sequence[Argv]) -> bool:
-    for argv in commands:  # noqa: SIM110  # a generator would take twice as long
+    for argv in commands:  # noqa: SIM110  # any() would take twice as long
         if type(argv) is not Command or argv.spec in _MAY_TAKE:
             return True
     return False
@@ -98,12 +106,14 @@ class ConsumerReserve:
         self._machine = machine
         self._memory = memory
         self._node = node
-        # Where the reserve begins. One admitted request may have gone far beyond the limit.
-        self._bytes_at_disk_alarm: int | None = None  # of the data
-        self._least_excess_bytes = sys.maxsize  # since the memory has been full
+        # The next two fields mark where the reserve begins. It can't begin at the limit itself,
+        # because one admitted request may have gone far beyond the limit.
+        self._bytes_at_disk_alarm: int | None = None  # the data size when the alarm began
+        # The smallest excess over the memory limit since the memory became full.
+        self._least_excess_bytes = sys.maxsize
 
     def left_bytes(self, claim: ReserveClaim) -> int:
-        """How much a connection's next write may add, while the node rejects writes."""
+        """Return how many bytes a connection's next write may add while the node is full."""
         if not claim.writes_left:
             return 0
         left_bytes = sys.maxsize
@@ -114,7 +124,10 @@ class ConsumerReserve:
         return max(0, left_bytes)
 
     def script_ceilings(self) -> Ceilings:
-        """What the data may take after a script. Admission alone does not bound that."""
+        """Return the limits on the size of the data after a script has run.
+
+        The check at admission is not enough, because a script can write much more than its request.
+        """
         memory, disk_bytes = self._memory, self._disk_end_bytes()
         producer_bytes = consumer_bytes = memory.command_bytes_max(self._machine.level)
         if producer_bytes and memory.excess_bytes > 0:
@@ -127,7 +140,7 @@ class ConsumerReserve:
         )
 
     def cron(self) -> None:
-        """Note where the reserve begins, and forget that once there is room."""
+        """Record where the reserve begins when the node becomes full, and reset that once it isn't."""
         self._disk_end_bytes()
         if self._memory.excess_bytes <= 0:
             self._least_excess_bytes = sys.maxsize

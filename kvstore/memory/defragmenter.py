@@ -1,15 +1,16 @@
-"""``Defragmenter``: moves the data together, so that the memory of deleted values is returned.
+"""``Defragmenter``: compacts the data in memory, so that the memory of deleted values is released.
 
-Python keeps small objects in pools of one size, and those in arenas of 1 MiB. One survivor pins its
-arena, which no larger value can use. As Redis' ``activedefrag`` does, this replaces each object by a
-copy, in short steps under the store lock. Nothing that is replicated changes.
+Python keeps small objects in *pools* of one object size, and pools in *arenas* of 1 MiB. A single
+live object keeps its whole arena allocated, and large values can't use the free space in it. Like
+Redis' ``activedefrag``, this module replaces each object by a copy, in short steps under the store
+lock. The replicated state does not change.
 
-A run has two passes. In the first, copies fill the holes of some pools, which empties the others.
-But the full pools may be in any arena. So the second keeps the originals for a while: its copies
-then go to new pools, which Python takes from its fullest arenas. ``free_pools.py`` returns most of
-the arenas that stay pinned.
+A run has two passes. In the first, the copies fill the holes in some pools, which empties the other
+pools. But the full pools may still be spread over all arenas. So the second pass keeps the
+originals alive for a while. Its copies then need new pools, which Python takes from its fullest
+arenas. For arenas that still can't be freed, ``free_pools.py`` returns most of the memory.
 
-It runs on the thread ``defragmenter``, or for MEMORY PURGE on a client's thread.
+A run uses the thread ``defragmenter``, or a client's thread for MEMORY PURGE.
 """
 
 from __future__ import annotations
@@ -34,13 +35,15 @@ from kvstore.text.units import format_bytes
 
 log = logging.getLogger(__name__)
 
-# Shares of --max-memory. The process is *near* its bound within the first. A run is due if the data,
-# grown to its limit, would take it there. It is repeated only after growth by the second.
+# These are fractions of --max-memory. The process is *near* its bound (``peak_bytes``) when it is
+# within _NEAR_SHARE of it. A run is due if the process would get that near once the data has grown
+# to its limit. Another run starts only after further growth by _GROWTH_SHARE.
 _NEAR_SHARE: Final = 1 / 8
 _GROWTH_SHARE: Final = 1 / 16
-_KEPT_SHARE: Final = 1 / 64  # originals are kept until the process has grown by so much of itself
-_BALANCE_S_MAX: Final = 0.1  # for the free pools, in each run of the cron
-_LOCK_HANDOVER_S: Final = 0.0001  # or this thread would take the store lock again at once
+# The second pass keeps the originals until the process has grown by this fraction of its size.
+_KEPT_SHARE: Final = 1 / 64
+_BALANCE_S_MAX: Final = 0.1  # the time limit for ``_balance_pools`` in each cron call
+_LOCK_HANDOVER_S: Final = 0.0001  # a pause that lets other threads get the store lock
 
 
 class Defragmenter:
@@ -55,10 +58,10 @@ class Defragmenter:
         self._machine, self._activity, self._measure = machine, activity, measure
         self._running = threading.Lock()
         self._limit_bytes = 0
-        self._lowest_bytes = 0  # projected, since the last run began
+        self._lowest_bytes = 0  # the lowest projected process size since the last run began
         self._began_bytes = 0  # the size of the process when the last run began
         self._pools = FreePools()
-        self._exhausted_bytes = 0  # the size of the process when no unused pool was left
+        self._exhausted_bytes = 0  # the process size when we last found no unused pool to release
         self._problem = ""
 
     @property
@@ -72,7 +75,10 @@ class Defragmenter:
     # ---- Thread server-cron ----
 
     def cron(self, limit_bytes: int) -> str:
-        """Do what is due under this ``--max-memory``. Returns the text of the problem, or ""."""
+        """Start a defragmentation if one is due under this ``--max-memory``.
+
+        Returns a message for the health checks if the process stays too large, and "" otherwise.
+        """
         self._limit_bytes = limit_bytes
         self._balance_pools()
         if not limit_bytes or self._machine.is_loading:
@@ -83,7 +89,7 @@ class Defragmenter:
         self._lowest_bytes = min(self._lowest_bytes, projected_bytes)
         due_bytes = max(self._near_bytes, self._lowest_bytes + _GROWTH_SHARE * limit_bytes)
         if not self.is_running and projected_bytes > due_bytes:
-            with suppress(RuntimeError):  # no thread is left
+            with suppress(RuntimeError):  # the system may refuse another thread
                 threading.Thread(target=self.run, name="defragmenter", daemon=True).start()
                 self._lowest_bytes = projected_bytes
         elif not self.is_running or self._problem:
@@ -91,7 +97,10 @@ class Defragmenter:
         return self._problem
 
     def _balance_pools(self) -> None:
-        """Take unused pools while the process is near its bound, and give them back once it is not."""
+        """Release the memory of Python's unused pools while the process is near its memory bound.
+
+        Once the process is below --max-memory, let Python use those pools again.
+        """
         limit_bytes, is_bounded = self._limit_bytes, memory_budget.covers_process(self._limit_bytes)
         until_s = self._machine.clock.now_s() + _BALANCE_S_MAX
         while self._machine.clock.now_s() < until_s:
@@ -133,7 +142,9 @@ class Defragmenter:
         others = self._activity, self._machine.slow_log, self._machine.key_access
         for originals in chain(*(each.defragment() for each in others), self._move_data()):
             kept.append(originals)
-            if kept_max and self._measure() > limit_bytes:  # the fullest arenas have no more room
+            # The process has grown, so the fullest arenas have no room left. Start freeing
+            # originals.
+            if kept_max and self._measure() > limit_bytes:
                 kept_max = len(kept) // 2
                 limit_bytes = (1 + _KEPT_SHARE) * self._measure()
             if len(kept) > kept_max:
@@ -143,7 +154,10 @@ class Defragmenter:
         memory_budget.release_freed_memory_to_os()
 
     def _move_data(self) -> Iterator[Originals]:
-        """Take each step of the store under its lock. A snapshot that replaces it ends them."""
+        """Copy the store's objects in steps, each under the store lock, and yield the originals.
+
+        Stops early if a snapshot replaces the store.
+        """
         machine, store = self._machine, self._machine.store
         steps = chain(
             chain.from_iterable(keys.defragment() for keys in store.databases),
@@ -158,7 +172,10 @@ class Defragmenter:
             time.sleep(_LOCK_HANDOVER_S)
 
     def _can_wait(self) -> bool:
-        """Whether the process has no bound, or is neither near it nor growing towards it."""
+        """Return whether defragmentation may pause in favor of clients.
+
+        It may if the process has no memory bound, or is neither near the bound nor growing.
+        """
         if not (self._limit_bytes and memory_budget.covers_process(self._limit_bytes)):
             return True
         growing_bytes = max(self._limit_bytes, self._began_bytes) * (1 + 2 * _KEPT_SHARE)
@@ -172,7 +189,10 @@ def _free(kept: list[Originals], cycle: DutyCycle) -> None:
 
 
 def _describe(size_bytes: int, limit_bytes: int) -> str:
-    """The problem of a process beyond its bound. A limit that covers only the data promises none."""
+    """Return a message if the process exceeds its memory bound, and "" otherwise.
+
+    A --max-memory that is too small to cover the whole process sets no such bound.
+    """
     is_beyond = size_bytes > memory_budget.peak_bytes(limit_bytes)
     if not (is_beyond and memory_budget.covers_process(limit_bytes)):
         return ""

@@ -1,13 +1,14 @@
 """Chooses the keys to evict when the data reaches ``--max-memory``.
 
-The primary chooses, and log entries delete (EVICT, see ``kvstore/data/keys.py``). So all nodes
-evict the same keys. All nodes track key accesses (``kvstore/data/engine/lru_lfu_tracking.py``).
+The primary chooses the keys, and deletes them with EVICT entries in the log (see
+``kvstore/data/keys.py``). So all nodes evict the same keys. All nodes track key accesses
+(``kvstore/data/engine/lru_lfu_tracking.py``).
 
 As in Redis, a few keys are sampled at random for each eviction. They join a *pool* of the best
-candidates so far, and the one that the policy ranks lowest there is evicted. Every key can be sampled
-from the moment it is written (``kvstore/data/engine/key_sampler.py``).
+candidates so far, and the candidate that the policy ranks lowest is evicted. Every key can be
+sampled from the moment it is written (``kvstore/data/engine/key_sampler.py``).
 
-No I/O, no clock. The caller holds the store lock.
+This module does no I/O and reads no clock. The caller holds the store lock.
 """
 
 from __future__ import annotations
@@ -24,11 +25,13 @@ from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import IN_DATABASE, Write
 
-# For each eviction. Redis takes five, but neighbours in its hash table, which are not independent.
-# These numbers give its hit rates: see ``benchmarks/eviction.py``.
+# How many keys are sampled for each eviction. Redis samples five, but they are neighbors in its
+# hash table and so not independent. These numbers give the same hit rates as Redis: see
+# ``benchmarks/eviction.py``.
 SAMPLES: Final = {"lru": 4, "lfu": 6, "ttl": 5, "random": 1}
 POOL_SIZE: Final = 16  # as in Redis
-BACKLOG_KEYS_MAX: Final = 200  # in one batch: choosing them takes about 15 ms
+# The most keys that one batch evicts for the backlog. Choosing them takes about 15 ms.
+BACKLOG_KEYS_MAX: Final = 200
 
 _Candidate = tuple[int, int, bytes]  # rank, database and key
 _RANK: Final = itemgetter(0)
@@ -53,21 +56,22 @@ class Evictor:
         self._random = random
         self._is_volatile = policy.startswith("volatile")
         self._kind = policy.partition("-")[2]
-        self._pool: list[_Candidate] = []  # sorted, by the ranks that they had when they joined
+        self._pool: list[_Candidate] = []  # sorted by the rank that each key had when sampled
 
     def choose(
         self, databases: Iterable[Keyspace], wanted_bytes: int, backlog_bytes: int = 0
     ) -> Iterator[Write]:
-        """EVICT commands that free about ``wanted_bytes``, or as much as there is.
+        """Yield EVICT commands that free about ``wanted_bytes``, or as much as possible.
 
-        If that takes fewer than BACKLOG_KEYS_MAX keys, the rest free up to ``backlog_bytes`` more.
+        If that needs fewer than BACKLOG_KEYS_MAX keys, choose more keys up to that number, to free
+        up to ``backlog_bytes`` in addition.
         """
         populated = {keys.number: keys for keys in databases if len(keys)}
         samplers = {
             number: keys.sampler(only_expiring=self._is_volatile)
             for number, keys in populated.items()
         }
-        chosen: dict[tuple[int, bytes], int] = {}  # their versions
+        chosen: dict[tuple[int, bytes], int] = {}  # the version of each chosen (database, key)
         try:
             while any(sampler.count for sampler in samplers.values()):
                 if wanted_bytes <= (-backlog_bytes if len(chosen) < BACKLOG_KEYS_MAX else 0):
@@ -80,7 +84,9 @@ class Evictor:
                     samplers[keys.number].remove(key)
                     wanted_bytes -= keys.memory_usage(key)
         finally:
-            for number, key in chosen:  # they stay until the entry is applied, which may never be
+            # Put the keys back into the samplers. They exist until the EVICT is applied, which may
+            # never happen.
+            for number, key in chosen:
                 samplers[number].add(key)
         for (number, key), version in chosen.items():
             yield IN_DATABASE[number], [b"EVICT", key, b"%d" % version]
@@ -97,10 +103,10 @@ class Evictor:
     def _pop_best(
         self, databases: Mapping[int, Keyspace], chosen: Container[tuple[int, bytes]]
     ) -> tuple[Keyspace, bytes] | None:
-        """Take the pool's best key that can still be evicted, and was not used since it joined."""
+        """Pop the best candidate that can still be evicted, and was not used since it was sampled."""
         pool = self._pool
         if self._kind == "random":
-            self._pool = []  # what is left has no claim to go first
+            self._pool = []  # random eviction keeps no candidates for the next call
         while pool:
             rank, number, key = pool.pop(0)
             keys = databases.get(number)
@@ -113,10 +119,10 @@ class Evictor:
         return None
 
     def _eviction_rank(self, keys: Keyspace, key: bytes) -> int:
-        """The sort key for eviction, lowest first.
+        """Return a key's rank for eviction. The key with the lowest rank is evicted first.
 
-        Ties are left to chance, as in Redis. In a strict order of age, a scan over slightly more
-        keys than fit would always evict the key that it needs next.
+        As in Redis, ties are broken by chance. With a strict order by age, a repeated scan over
+        slightly more keys than fit would always evict the key that it needs next.
         """
         if not keys.is_alive(key):
             return -1  # it has expired, and is about to go in any case

@@ -1,12 +1,13 @@
 """``FreePools``: returns the memory of the unused pools in Python's arenas to the system.
 
-Python unmaps an arena of 1 MiB only when all its pools are unused. After a spike nearly every arena
-has some small object that nobody can move, such as a statistic. So this allocates the unused pools
-through Python's public allocator, and tells the kernel that their contents don't matter. The first
-page of each pool has its header, and stays: three quarters are returned.
+Python unmaps an arena of 1 MiB only when all its pools are unused. After a spike, nearly every
+arena holds some small object that can't be moved, such as a counter. So this module *takes* the
+unused pools: it allocates all their blocks through Python's public allocator, and tells the kernel
+to discard their pages. The first of a pool's four pages holds its header and must stay, so three
+quarters of the memory are returned.
 
-Rule: it discards only a pool of which it holds every block. With any other allocator or page size
-it finds none, and does nothing.
+Rule: a pool's pages are discarded only if this module has allocated every block in it. With another
+allocator or page size it finds no such pool, and does nothing.
 """
 
 from __future__ import annotations
@@ -27,25 +28,26 @@ from raft.util.libc import IS_LINUX
 
 POOL_BYTES: Final = 16 * 1024
 _HEADER_BYTES: Final = 48
-_BLOCK_BYTES: Final = 512  # the largest in a pool
+_BLOCK_BYTES: Final = 512  # the largest object size that Python keeps in pools
 _OFFSETS: Final = range(_HEADER_BYTES, POOL_BYTES - _BLOCK_BYTES + 1, _BLOCK_BYTES)
-BATCH_POOLS: Final = 64  # an arena has as many; to take them needs a few milliseconds
+BATCH_POOLS: Final = 64  # one arena's worth; taking them needs a few milliseconds
 _BATCH_BLOCKS: Final = BATCH_POOLS * len(_OFFSETS)
-BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)  # that it returns
-_RENEWED_POOLS: Final = 4 * BATCH_POOLS  # neighbors, among which are whole arenas
+BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)  # the memory that a batch returns
+# ``renew`` frees this many neighboring pools at a time, enough to include whole arenas.
+_RENEWED_POOLS: Final = 4 * BATCH_POOLS
 _HUGE_PAGE_BYTES: Final = 2 << 20
 IS_SUPPORTED: Final = IS_LINUX and mmap.PAGESIZE < POOL_BYTES and hasattr(ctypes, "pythonapi")
 
 
 class FreePools:
-    """The pools that this process holds unused. Any thread."""
+    """Holds unused pools of Python's allocator, whose pages were returned to the OS. Thread-safe."""
 
     def __init__(self) -> None:
-        self._batches: list[array[int]] = []  # of the pools' addresses
+        self._batches: list[array[int]] = []  # the addresses of each batch's pools
         self._lock = threading.Lock()
 
     def take_batch(self) -> bool:
-        """Take some unused pools, and return their memory. False if there are no more."""
+        """Take a batch of unused pools, and return their pages to the OS. False if none was found."""
         if not (IS_SUPPORTED and _has_calls()):
             return False
         allocate, free, advise = _functions()
@@ -57,9 +59,13 @@ class FreePools:
                 blocks.extend(map(allocate, repeat(_BLOCK_BYTES, _BATCH_BLOCKS)))
                 return blocks[-_BATCH_BLOCKS:]
 
-            while not pools and not has_mapped_arena():  # first come the holes of used pools
+            # Python first fills the holes in partly used pools, so allocate until we get whole
+            # pools.
+            while not pools and not has_mapped_arena():
                 pools = _find_whole_pools(allocate_batch())
-            # Python keeps an empty arena, which it uses last. That must stay, or it maps another.
+            # Python keeps one empty arena in reserve, and uses it last. Taking that arena would
+            # only make Python map another. So allocate further, and give up if that maps new
+            # memory.
             allocate_batch()
             allocate_batch()
             if has_mapped_arena():
@@ -74,7 +80,7 @@ class FreePools:
             return bool(pools)
 
     def give_back_batch(self) -> bool:
-        """Let Python use some pools again, or unmap their arena. False if there are none."""
+        """Free one batch of pools, so that Python can reuse them. Returns False if none is held."""
         with self._lock:
             if not self._batches:
                 return False
@@ -82,7 +88,7 @@ class FreePools:
             return True
 
     def renew(self) -> Iterator[None]:
-        """Give back all pools and take them again, in steps: their arenas may no longer be pinned."""
+        """Free all held pools and take them again, so that Python can unmap emptied arenas."""
         with self._lock:
             pools, self._batches = sorted(chain.from_iterable(self._batches)), []
         for start in range(0, len(pools), _RENEWED_POOLS):
@@ -105,19 +111,22 @@ def _watch_for_new_arena() -> Callable[[], bool]:
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
     faults_max = count_faults() + BATCH_BYTES // 2 // mmap.PAGESIZE
-    limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES  # which takes only one fault
+    limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES  # a huge page causes only one fault
     return lambda: count_faults() > faults_max or resident_bytes() >= limit_bytes
 
 
 def _find_whole_pools(blocks: Iterable[int]) -> set[int]:
-    """The addresses of the pools that consist of these blocks."""
+    """Return the addresses of the pools all of whose blocks are among ``blocks``."""
     counts = Counter(each - each % POOL_BYTES for each in blocks if each % POOL_BYTES in _OFFSETS)
     return {pool for pool, count in counts.items() if count == len(_OFFSETS)}
 
 
 @cache
 def _has_calls() -> bool:
-    """A static Python exports no functions, and a sandbox may not count a thread's page faults."""
+    """Return whether the allocator's functions and per-thread page fault counts are available.
+
+    A statically linked Python exports no functions, and a sandbox may not count page faults.
+    """
     try:
         _functions()
         _watch_for_new_arena()
@@ -128,7 +137,7 @@ def _has_calls() -> bool:
 
 @cache
 def _functions() -> tuple[Any, Any, Any]:
-    """``PyObject_Malloc``, ``PyObject_Free`` and ``madvise``. They keep the GIL."""
+    """Return ``PyObject_Malloc``, ``PyObject_Free`` and ``madvise``, called with the GIL held."""
     address, size, library = ctypes.c_size_t, ctypes.c_size_t, ctypes.pythonapi
     return (
         ctypes.PYFUNCTYPE(address, size)(("PyObject_Malloc", library)),

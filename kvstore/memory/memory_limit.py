@@ -1,8 +1,10 @@
 """``--max-memory``: memory accounting and eviction.
 
-Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). What writes have added
-beyond the limit is evicted at their pace. Any other excess, as after the limit was lowered, is a
-*backlog*: the cron evicts it in short batches, and no write waits for it.
+Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). The *excess* is the
+amount by which the data exceeds its share of the limit. It has two parts. The *overflow* is the
+part that writes have added, and is evicted as fast as the writes arrive. The rest, for example
+after the limit was lowered, is the *backlog*. The cron evicts it in short batches, and no write
+waits for it.
 """
 
 from __future__ import annotations
@@ -22,10 +24,14 @@ from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
-EVICTED_BYTES_MIN: Final = 1024 * 1024  # a small key takes many times the bytes of its command
-EVICT_WAIT_S: Final = 0.05  # for the store lock: all clients may be waiting meanwhile
-RETRY_WAIT_MS: Final = 10_000  # so long eviction makes and keeps room for a refused command
-_MEASURED_KEYS_MAX: Final = 1000  # the other keys with an expiry are taken to be like these
+# A write may evict at least this much, because a small key uses many times its command's size.
+EVICTED_BYTES_MIN: Final = 1024 * 1024
+# The longest wait for the store lock. It is short because all clients may be waiting meanwhile.
+EVICT_WAIT_S: Final = 0.05
+# After a command was refused for lack of memory, eviction keeps room for its retry this long.
+RETRY_WAIT_MS: Final = 10_000
+# At most this many keys with an expiry are measured. The others are assumed to be similar.
+_MEASURED_KEYS_MAX: Final = 1000
 _MEASURE_INTERVAL_S: Final = 1.0
 
 
@@ -35,17 +41,24 @@ class MemoryLimit:
     def __init__(
         self, node: RaftNode, machine: StoreMachine, has_caught_up: Callable[[], bool]
     ) -> None:
-        """``has_caught_up`` reports whether the node has applied everything committed before it started."""
+        """Create a limit of 0, to be set with ``configure``.
+
+        ``has_caught_up`` reports whether the node has applied everything that was committed before
+        it started.
+        """
         self._node = node
         self._machine = machine
         self._bytes_max = 0
-        self.is_set = False  # without a limit, a request asks nothing else here
+        self.is_set = False  # lets requests skip all memory checks when there is no limit
         self._has_caught_up = has_caught_up
-        self._forwarded_bytes = 0  # forwarded write bytes that eviction has already covered
-        self._left_bytes = 0  # of the data from before the limit was lowered, until it is evicted
-        # By client of a batch session: the popped element that is kept for an UNACK.
+        # How many bytes of writes from secondaries have been accounted for by eviction so far.
+        self._forwarded_bytes = 0
+        # The size of the data when the limit last changed. It shrinks as the backlog is evicted.
+        self._left_bytes = 0
+        # For each client of a batch session, the size of the popped element that the node keeps in
+        # case it has to put it back.
         self.popped_bytes: dict[object, int] = {}
-        self._lasting_bytes = 0  # of the keys without an expiry, under a volatile policy
+        self._lasting_bytes = 0  # the size of the keys that a volatile policy can't evict
         self._measured_s = -math.inf
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
 
@@ -68,7 +81,7 @@ class MemoryLimit:
 
     @property
     def _counted_bytes(self) -> int:
-        """The data, and the popped elements that would be data again if their clients died."""
+        """The size of the data, plus the popped elements that are put back if their clients die."""
         return self._machine.store.memory_bytes + sum(self.popped_bytes.copy().values())
 
     @property
@@ -83,14 +96,21 @@ class MemoryLimit:
         return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
 
     def command_bytes_max(self, level: int) -> int:
-        """The limit that this node's entries carry: see ``kvstore/data/engine/memory_guard.py``. 0: none."""
+        """Return the memory limit to put into this node's log entries, or 0 for none.
+
+        ``kvstore/data/engine/memory_guard.py`` enforces it when the entries are applied.
+        """
         limit = self._bytes_max
         if not limit or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
             return 0
         return self._ceiling_bytes() + memory_budget.command_margin_bytes(limit)
 
     def _ceiling_bytes(self) -> int:
-        """What the data may take: its share, or the least that it has taken since the limit fell."""
+        """Return the size up to which writes may grow the data.
+
+        This is normally the data's share of --max-memory. After the limit was lowered, it is the
+        smallest size that the data has had since, until that falls to the new share.
+        """
         data_bytes = data_bytes_max(self._bytes_max)
         if self._left_bytes > data_bytes:
             self._left_bytes = min(self._left_bytes, self._counted_bytes)
@@ -98,7 +118,7 @@ class MemoryLimit:
 
     @property
     def overflow_bytes(self) -> int:
-        """The part of the excess that writes have added."""
+        """The excess that writes have caused, as opposed to that caused by lowering the limit."""
         if self.excess_bytes <= 0:
             return 0
         return max(0, self._counted_bytes - self._ceiling_bytes())
@@ -110,7 +130,7 @@ class MemoryLimit:
 
     @property
     def _bytes_to_evict(self) -> int:
-        """The excess, plus the room that a command needs which was refused lately."""
+        """The bytes over the limit, plus room for the retry of a recently refused command."""
         guard = self._machine.store.keys.blocks.memory_guard
         if (
             guard.wanted_bytes
@@ -118,23 +138,23 @@ class MemoryLimit:
             and self._has_caught_up()
             and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
         ):
-            # Half of the margin is left for what others write meanwhile.
+            # The command may use half of the margin above the limit. The other half is left for
+            # other clients' writes.
             spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
             return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
         return self.excess_bytes
 
     @property
     def used_bytes(self) -> int:
-        """The memory that counts toward the limit: the data, plus the reserved overhead if a limit
-        is set.
-        """
+        """The memory that counts toward the limit: the data, plus the overhead if a limit is set."""
         limit = self._bytes_max
         return self._counted_bytes + limit - data_bytes_max(limit)
 
     @property
     def is_out_of_memory(self) -> bool:
-        """Whether the limit is exceeded and neither eviction nor expiry will help. May take the
-        store lock.
+        """Whether the limit is exceeded and neither eviction nor expiry will help.
+
+        This may take the store lock.
         """
         if self.excess_bytes <= 0:
             return False
@@ -153,10 +173,11 @@ class MemoryLimit:
         )
 
     def _eviction_will_free_enough(self) -> bool:
-        """Whether the keys that the policy may evict take as much as the excess. May take the store lock.
+        """Return whether evicting all evictable keys would get the data below the limit.
 
-        Of very many keys only some are measured. Such an estimate is compared with the overflow, so
-        that it can't stop a cache whose limit was lowered.
+        If there are very many keys, their size is estimated from a sample. That estimate is
+        compared only with ``overflow_bytes``, so that an estimation error can't make a cache refuse
+        writes after its limit was lowered. This may take the store lock.
         """
         store = self._machine.store
         if not self.evictor.policy.startswith("volatile"):
@@ -174,7 +195,7 @@ class MemoryLimit:
             self._machine.lock.release()
 
     def _expiring_bytes(self) -> int:
-        """What the keys with an expiry take, going by some of them. The caller holds the store lock."""
+        """Estimate the total size of the keys with an expiry. The caller holds the store lock."""
         databases = self._machine.store.databases
         sizes = chain.from_iterable(keys.expiring_memory_usages() for keys in databases)
         scale = max(1.0, sum(keys.expiring_count for keys in databases) / _MEASURED_KEYS_MAX)
@@ -196,7 +217,7 @@ class MemoryLimit:
 
     @property
     def unevictable_bytes(self) -> int:
-        """The data that the policy may not evict. While that is far below the limit, it may be 0."""
+        """The size of the data that the policy may not evict. May be 0 while memory is ample."""
         if has_candidates(self.evictor.policy, self._machine.store.databases):
             return min(self._lasting_bytes, self._counted_bytes)
         return data_bytes_max(self._bytes_max) + self.excess_bytes
@@ -217,7 +238,10 @@ class MemoryLimit:
             self._machine.lock.release()
 
     def with_evictions(self, writes: Sequence[Write], others_bytes: int = 0) -> Sequence[Write]:
-        """Return ``writes`` plus the evictions that they and ``others_bytes`` need, if over the limit."""
+        """Return ``writes``, followed by any EVICT commands needed to make room for them.
+
+        ``others_bytes`` is the size of further writes that need room too.
+        """
         if not (self.overflow_bytes and self._node.is_leader):
             return writes
         added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
@@ -229,9 +253,11 @@ class MemoryLimit:
             self._machine.lock.release()
 
     def due_evictions(self) -> list[Write]:
-        """Return a batch of the backlog, and the evictions for writes forwarded since the last call.
+        """Return the EVICT commands that the primary's cron should propose.
 
-        Secondaries don't evict. The caller holds the store lock.
+        They make room for the writes that secondaries have forwarded since the last call, because
+        secondaries don't evict. They also remove one batch of any older excess. The caller holds
+        the store lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
@@ -240,12 +266,14 @@ class MemoryLimit:
         return self._choose_evictions(2 * (self._forwarded_bytes - before), with_backlog=True)
 
     def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
-        """Return commands that bring the data toward the limit, if the policy allows any.
+        """Return EVICT commands that bring the data toward the limit, if the policy allows any.
 
-        Of the overflow they free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers
-        ask for twice what they add, so none can outrun eviction and none waits long. What commands
-        such as COPY have created since the last call counts likewise. Nothing is evicted during a
-        migration or CLIENT PAUSE. The caller holds the store lock.
+        They free up to ``bytes_max`` of ``overflow_bytes``, or up to EVICTED_BYTES_MIN if that is
+        more. Writers ask for twice the size of their writes, so they can't outrun eviction, and
+        none waits long. Data that commands such as COPY have created since the last call is doubled
+        and added too. ``with_backlog`` also evicts a batch of the older excess.
+
+        Nothing is evicted during a migration or CLIENT PAUSE. The caller holds the store lock.
         """
         store = self._machine.store
         guard = store.keys.blocks.memory_guard

@@ -44,7 +44,10 @@ def read_proc_file(path: str) -> bytes:
 
 
 class HeapTrimmer:
-    """Trims the heap while the process is above the limit and grows. Thread ``server-cron``."""
+    """Returns free heap pages to the OS while the process grows above the limit.
+
+    It runs on the thread ``server-cron``.
+    """
 
     def __init__(
         self,
@@ -53,7 +56,7 @@ class HeapTrimmer:
     ) -> None:
         self._measure = measure
         self._trim = trim
-        self._lowest_bytes = 0  # since the last trim
+        self._lowest_bytes = 0  # the lowest resident size since the last trim
 
     def cron(self, memory_bytes_max: int) -> None:
         """Trim if it is due under this ``--max-memory``; 0: no limit."""
