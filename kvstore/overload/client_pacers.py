@@ -16,10 +16,11 @@ class ClientPacers:
     def __init__(self, loop: EventLoop) -> None:
         self.requests = Pacer(loop)  # wakes threads that have a request to answer
         self.exits = Pacer(loop)  # wakes threads that only close their connection, or exit
-        # Closes connections on the loop itself, which wakes no thread. It must keep up with accepts.
+        # Closes connections directly on the event loop, without waking a thread. It gets a high
+        # rate because it must keep up with new connections.
         self.closes = Pacer(loop, iteration_tokens_min=TOKENS_MAX)
 
     def close(self) -> None:
-        """Stop pacing, because the node stops. Any thread."""
+        """Stop pacing, because the node is shutting down. Any thread may call this."""
         for pacer in (self.requests, self.exits, self.closes):
             pacer.close()

@@ -1,17 +1,23 @@
-"""``FairQueue``: bounds the work in flight on a node, and shares it fairly among clients.
+"""``FairQueue``: limits the work in flight on a node, and shares it fairly among clients.
 
 This is start-time fair queuing with a bounded depth (Goyal et al., SIGCOMM 1996; Jin et al.,
-SIGMETRICS 2004). Work is measured in estimated processor time: ``kvstore/execution/request_cost.py``.
-docs/adr/0058 has the reasons.
+SIGMETRICS 2004). Work is measured in estimated processor time: see
+``kvstore/execution/request_cost.py``. A *quantum* is the most work that one request may hold, and a
+*turn* is a client's right to have one request in flight. docs/adr/0058 has the reasons.
 
-Rule 1: while other clients are active, a pipeline is cut into requests of one quantum. A client has
-one request at a time, so the rest waits in its connection, in order.
-Rule 2: a request needs a *turn*, unless it is short. The turns in flight add up to DEPTH quanta at
-most. The client that has had the least service gets the next one.
-Rule 3: nothing is refused, and nobody waits for a request that is stuck. A turn expires, and all
-turns are granted at once while the node has no primary.
-Rule 4: no estimate outlives its cause. A client is charged no more than its turn has lasted, and the
-cost of its reads fades with each turn that does not measure it anew.
+Rule 1: while other clients are active, a pipeline is cut into requests of one quantum each. A
+client has only one request in flight, so the rest of its pipeline waits in its connection, in
+order.
+
+Rule 2: every request needs a turn, unless it is short. The turns in flight add up to at most DEPTH
+quanta. The next turn goes to the client that has had the least service.
+
+Rule 3: no request is refused, and no client waits for another's stuck request. So a turn expires
+after a while, and all turns are granted at once while the node has no primary.
+
+Rule 4: a wrong estimate has no lasting effect. A client is never charged more than the time that
+its turn really took. The measured cost of its reads is halved with each turn that does not measure
+it again.
 
 Any thread may call the methods. ``start`` callbacks run without the lock, and must not block.
 """
@@ -27,32 +33,34 @@ from typing import Final
 
 from raft.transport.event_loop import EventLoop
 
-# A shorter quantum lets others wait less, and costs a pipeline more commits.
+# A shorter quantum would shorten other clients' waits, but a pipeline would need more commits.
 QUANTUM_S: Final = 0.015
-# Where the network or the disk is slow, a quantum is at least so many times their latency. A
+# If the network or the disk is slow, the quantum grows to this multiple of their latency. A
 # pipeline then spends at most a fifth of its time waiting for them.
 LATENCIES_PER_QUANTUM: Final = 4
-# Only a pipeline of very slow commands reaches this. It bounds the wait of the next client to come.
+# The quantum of a client that is alone on the node. Only a pipeline of very slow commands reaches
+# it. It limits how long the next client to arrive has to wait.
 LONE_QUANTUM_S: Final = 1.0
-LONE_AFTER_S: Final = 2.0  # a client is alone if no other one was served for so long
-# One quantum is executed while another is replicated. Small requests fit into the rest.
+LONE_AFTER_S: Final = 2.0  # a client is alone if no other was served for this long
+# The number of quanta in flight. One is executed while another is replicated, and small requests
+# fit into the remaining 0.3.
 DEPTH: Final = 2.3
-# A request that runs on a client's thread takes this much of the depth at least. The event loop
-# waits for the GIL behind every running thread, however little that has to do.
+# A request that runs on a client's thread counts as at least this much work in flight. However
+# little a running thread has to do, the event loop must wait for it to release the GIL.
 THREAD_S: Final = 0.004
-# A turn expires after so many quanta, and no request delays its client's next one by more.
+# A turn expires after this many quanta. It is also the most that a client is charged for one turn.
 EXPIRY_QUANTA: Final = 20
 
 
 class Flow:
-    """One client's place in the queue."""
+    """One client's state in the fair queue."""
 
     __slots__ = ("finish_s", "read_s", "turn")
 
     def __init__(self) -> None:
-        self.finish_s = 0.0  # in virtual time: the earliest start of its next turn
-        self.read_s = 0.0  # what each read of its last request has cost
-        self.turn: Turn | None = None  # that it has, or waits for
+        self.finish_s = 0.0  # the earliest start of the client's next turn, in virtual time
+        self.read_s = 0.0  # the cost per read, as measured in the client's last request
+        self.turn: Turn | None = None  # the turn that the client holds or waits for
 
 
 class Turn:
@@ -65,8 +73,8 @@ class Turn:
     ) -> None:
         self.flow = flow
         self.cost_s = cost_s
-        self.size_s = size_s  # its part of the depth
-        self.start = start  # None once it is granted
+        self.size_s = size_s  # how much this turn counts toward the limit on work in flight
+        self.start = start  # called when the turn is granted, and None afterwards
         self.granted_s = math.inf
 
 
@@ -75,14 +83,14 @@ class FairQueue:
 
     def __init__(self, loop: EventLoop, has_leader: Callable[[], bool]) -> None:
         self._clock, self._has_leader = loop.clock, has_leader
-        self._expiry = loop.call_at(math.inf, self._expire_turns)  # pending while clients wait
+        self._expiry = loop.call_at(math.inf, self._expire_turns)  # a timer, set while clients wait
         self.quantum_s = QUANTUM_S
-        # The client that was served last and when, and when another one was. Not locked: a wrong
-        # answer of ``quantum_for`` changes the length of one request.
+        # The client that was served last, when that was, and when any other client was last served.
+        # These fields are not locked, because a race affects only the length of one request.
         self._last_flow: Flow | None = None
         self._last_s = self._other_s = -math.inf
         self._lock = threading.Lock()  # guards the fields below, and those of each flow and turn
-        self._virtual_s = 0.0  # about the service that each busy client has had
+        self._virtual_s = 0.0  # virtual time: roughly the service that each busy client has had
         self._waiting: list[tuple[float, int, Turn]] = []  # a heap by start tag, then by arrival
         self._arrivals = itertools.count()
         self._in_flight: dict[Turn, None] = {}  # the oldest first
@@ -105,7 +113,7 @@ class FairQueue:
         self._last_s = self._clock.now_s()
 
     def quantum_for(self, flow: Flow) -> float:
-        """The cost at which the client's next request must end."""
+        """Return the most processor time that the client's next request may cost."""
         other_s = self._other_s if flow is self._last_flow else self._last_s
         if self._in_flight or self._clock.now_s() < other_s + LONE_AFTER_S:
             return self.quantum_s
@@ -114,13 +122,15 @@ class FairQueue:
     def try_take(
         self, flow: Flow, cost_s: float, start: Callable[[], object], *, is_on_thread: bool = False
     ) -> bool:
-        """Give the client a turn, or return False and call ``start`` once it has one.
+        """Grant the client a turn and return True, or return False and call ``start`` later.
 
-        Either way, ``end_turn`` must follow.
+        ``start`` is called when the turn is granted. Either way, the caller must call ``end_turn``.
         """
         size_s = min(max(cost_s, THREAD_S * is_on_thread), self.quantum_s)
         turn = flow.turn = Turn(flow, cost_s, size_s, start)
-        flow.read_s /= 2  # reads in a transaction or between writes are not measured
+        # Let the measured cost of reads decay. Reads in a transaction or between writes are not
+        # measured, so the value might never be updated.
+        flow.read_s /= 2
         with self._lock:
             start_s = max(self._virtual_s, flow.finish_s)
             is_first = not self._waiting or start_s < self._waiting[0][0]
@@ -140,13 +150,13 @@ class FairQueue:
         took_s = self._clock.now_s() - turn.granted_s
         with self._lock:
             self._release_locked(turn)
-            if took_s >= 0:  # else it was never granted
+            if took_s >= 0:  # negative if the turn was never granted
                 flow.finish_s -= max(0.0, self._charge_s(turn) - took_s)
         if self._waiting:
             self._grant_due()
 
     def _expire_turns(self) -> None:
-        """Let turns expire while others wait. Thread ``raft-loop``."""
+        """Release overdue turns, if other clients are waiting. Runs on the event loop."""
         if not self._waiting:
             return
         expired_s = self._clock.now_s() - EXPIRY_QUANTA * self.quantum_s
@@ -157,7 +167,7 @@ class FairQueue:
         self._expiry.reschedule(self._clock.now_s() + self.quantum_s)
 
     def close(self) -> None:
-        """Grant all turns from now on, because the node stops."""
+        """Grant every turn at once from now on, because the node is shutting down."""
         self._is_closed = True
         self._grant_due()
 
@@ -184,15 +194,16 @@ class FairQueue:
         charge_s = self._charge_s(turn)
         self._virtual_s = max(self._virtual_s, start_s)
         turn.flow.finish_s = self._virtual_s + charge_s
-        # Each turn advances the virtual time a little, as in WF2Q+. Otherwise new connections, which
-        # start at that time, could starve the others. Half of its share keeps them near the front.
+        # Each turn advances the virtual time a little, as in WF2Q+. Otherwise new connections,
+        # which start at the virtual time, could starve the others. Advancing by only half of the
+        # turn's fair share keeps new connections near the front of the queue.
         self._virtual_s += charge_s / (2 * (1 + len(self._waiting) + len(self._in_flight)))
         turn.start, turn.granted_s = None, self._clock.now_s()
         self._in_flight[turn] = None
         self._in_flight_s += turn.size_s
 
     def _release_locked(self, turn: Turn) -> None:
-        if turn in self._in_flight:  # else it has expired
+        if turn in self._in_flight:  # an expired turn was released already
             del self._in_flight[turn]
-            # Start from 0 when possible, so that rounding errors can't add up.
+            # Reset the sum to 0 when nothing is in flight, so that rounding errors can't add up.
             self._in_flight_s = self._in_flight_s - turn.size_s if self._in_flight else 0.0

@@ -1,19 +1,24 @@
-"""Backpressure on large requests: bounds the bytes that clients have in flight under ``--max-memory``.
+"""Backpressure on large requests: limits the bytes in flight under ``--max-memory``.
 
 A connection *reserves* bytes before it reads more of an incomplete request, and releases them when
-the request is answered. While it waits it reads nothing, so TCP slows its client down. A request
-that arrives in one read needs no reservation, and never waits.
+the request is answered. While it waits for a reservation it reads nothing, so TCP slows its client
+down. A request that arrives in one read needs no reservation, and never waits. Reservations are
+made in *lanes*, and each lane has its own limit.
 
-Rule 1: the oldest reservation may always grow. So incomplete requests can't deadlock, a request of
-any size gets through, and a lane holds at most its limit plus one request.
-Rule 2: connections are served in the order of their first call, so none starves.
+Rule 1: the oldest reservation in a lane may always grow. So incomplete requests can't deadlock, a
+request of any size gets through, and a lane holds at most its limit plus one request.
+
+Rule 2: connections are served in the order in which they first asked, so none starves.
+
 Rule 3: a reservation is a lease. It expires if its client is slow to send or to read, is paused, or
-leaves a transaction open, and ends if its command blocks. Its bytes then no longer count, so nobody
-waits long for another client.
-Rule 4: long values have a lane of their own, so that other requests don't wait seconds for them.
-So have long replies that are copies of the data: a connection reserves before it builds one.
+leaves a transaction open. It ends at once if its command blocks. Its bytes then no longer count, so
+no client waits long for another.
 
-Any thread may call. Only ``reserve`` and ``build_reply`` wait.
+Rule 4: requests with long values have their own lane, so that other requests don't wait seconds for
+them. A third lane is for long replies that copy the data. A connection reserves there before it
+builds such a reply.
+
+Any thread may call the methods. Only ``reserve`` and ``build_reply`` block.
 """
 
 from __future__ import annotations
@@ -31,26 +36,27 @@ LEASE_S: Final = 1.0
 # A lease is extended by the time that it takes to receive and commit its bytes at this rate.
 SLOW_BYTES_PER_S: Final = 4 << 20
 LEASE_S_MAX: Final = 20.0
-LONG_VALUE_BYTES: Final = 1 << 20  # such a command is logged in chunks, one at a time
+# A command with a longer value is slow, because it is logged in chunks, one at a time.
+LONG_VALUE_BYTES: Final = 1 << 20
 
 
 @dataclass(slots=True)
 class _Reservation:
-    """One connection's share of a lane."""
+    """The bytes that one connection has reserved in a lane."""
 
-    began_s: float  # without the time that it has waited
+    began_s: float  # when the lease began, moved forward by any time spent waiting
     size_bytes: int = 0
-    expires_s: float = math.inf  # never, while it waits
-    wanted_bytes: int = 0  # more, for which it waits
+    expires_s: float = math.inf  # infinite while the connection waits
+    wanted_bytes: int = 0  # the additional bytes that the connection waits for
     granted: threading.Event | None = None  # set when the wait is over
 
 
 class RequestBudget:
-    """The bytes of requests in flight that all connections of a node share."""
+    """Limits the total size of the requests that a node's connections have in flight."""
 
     def __init__(self, loop: EventLoop) -> None:
         self.is_limited = False
-        self.was_limited = False  # ever, so that somebody may hold a reservation
+        self.was_limited = False  # if a limit was ever set, reservations may still exist
         self._short, self._long, self.replies = Lane(loop), Lane(loop), Lane(loop)
         self._lanes = self._short, self._long, self.replies
         self._unbuilt_reply_bytes = 0  # reserved for a reply whose size is not known yet
@@ -64,7 +70,7 @@ class RequestBudget:
             lane.set_limit(bytes_max)
 
     def lane(self, owner: Hashable, value_bytes: int) -> Lane:
-        """The lane in which ``owner`` reserves, while it receives an argument of this size."""
+        """Return the lane in which ``owner`` must reserve for an argument of this size."""
         return self._long if value_bytes > LONG_VALUE_BYTES or owner in self._long else self._short
 
     def build_reply(self, owner: Hashable, build: Callable[[], ChunkedBytes]) -> ChunkedBytes:
@@ -78,9 +84,10 @@ class RequestBudget:
         return reply
 
     def on_idle(self, owner: Hashable, *, keeps: bool) -> None:
-        """Record that ``owner`` waits: for its client, for a key, or for a pause to end.
+        """Shorten or end the leases of ``owner``, which now waits for its client, a key or a pause.
 
-        If it ``keeps`` requests for later, their lease expires within LEASE_S. Otherwise it ends.
+        ``keeps`` says that it holds on to requests for later. Their leases then expire within
+        LEASE_S. Otherwise they end now.
         """
         for lane in self._lanes:
             if owner in lane:
@@ -92,17 +99,19 @@ class RequestBudget:
 
 
 class Lane:
-    """Reservations that share one limit, and the connections that wait for it."""
+    """A set of reservations that share one limit, and the connections that wait to reserve."""
 
     def __init__(self, loop: EventLoop) -> None:
         self._clock = loop.clock
-        self._expiry = loop.call_at(math.inf, self._expire_leases)  # no lease ends before it
-        # Guards the fields below. Held for memory work only.
+        # a timer for the earliest lease's end
+        self._expiry = loop.call_at(math.inf, self._expire_leases)
+        # Guards the fields below. It is never held during I/O or a wait.
         self._lock = threading.Lock()
         self._bytes_max = 0
         self._reserved_bytes = 0
         self._holders: dict[Hashable, _Reservation] = {}  # oldest first
-        self._newcomers: dict[Hashable, _Reservation] = {}  # wait for their first bytes, in order
+        # The connections that wait for their first reservation, in order of arrival.
+        self._newcomers: dict[Hashable, _Reservation] = {}
 
     def __contains__(self, owner: Hashable) -> bool:
         return owner in self._holders
@@ -120,7 +129,7 @@ class Lane:
             self._grant_locked()
 
     def try_reserve(self, owner: Hashable, size_bytes: int) -> bool:
-        """Add to ``owner``'s reservation, unless it would have to wait. For the event loop."""
+        """Add to ``owner``'s reservation if that needs no wait, and return whether it did."""
         if not self._bytes_max:
             return True
         with self._lock:
@@ -143,21 +152,22 @@ class Lane:
             held = self._holders.get(owner)
             if held is None:
                 held = self._newcomers[owner] = _Reservation(self._clock.now_s())
-            # ``_grant_locked`` adds its own time, which leaves the wait out.
+            # Waiting must not use up the lease. Subtract the current time here; ``_wake_locked``
+            # adds the time at which the wait ends.
             held.began_s -= self._clock.now_s()
             held.wanted_bytes, held.granted, held.expires_s = size_bytes, granted, math.inf
             self._grant_locked()
         granted.wait()
 
     def adjust(self, owner: Hashable, added_bytes: int) -> None:
-        """Correct a reservation to what ``owner`` has in fact taken, which may be more or less."""
+        """Correct ``owner``'s reservation by ``added_bytes``, which may be negative. Never waits."""
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
                 self._add_locked(held, added_bytes)
                 self._grant_locked()
 
     def await_client(self, owner: Hashable) -> None:
-        """Let ``owner``'s lease expire within LEASE_S, however large, unless it reserves more."""
+        """Make ``owner``'s lease expire within LEASE_S whatever its size, unless it reserves more."""
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
                 self._lease_locked(held, min(held.expires_s, self._clock.now_s() + LEASE_S))

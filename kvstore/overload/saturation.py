@@ -1,8 +1,9 @@
-"""``SaturationMonitor``: finds out that requests have queued for a while, and whose work causes that.
+"""``SaturationMonitor``: detects that requests have been queuing, and which clients cause it.
 
-A node is busy in a tick of its cron if clients wait for a turn (``fair_queue.py``), or if the event
-loop has hardly slept. The causes come from samples of the requests in flight, weighed by their cost.
-No sample is taken while the node has room. Thread ``server-cron``.
+A node counts as busy in a cron tick if clients wait in the fair queue (``fair_queue.py``), or if
+the event loop has hardly slept. The causes are found by sampling the requests in flight, weighted
+by their cost. No samples are taken while the node is not busy. This runs on the thread
+``server-cron``.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from raft.transport.event_loop import EventLoop
 
 WINDOW_S: Final = 10.0
 BUSY_LOOP_SHARE: Final = 0.9
-# The share of the window in which the node was busy. Two limits keep the problem from flapping.
+# Saturation begins and ends when the node was busy for these shares of the window. The gap between
+# them keeps the state from flapping.
 BEGINS_AT_SHARE: Final = 0.6
 ENDS_AT_SHARE: Final = 0.4
-SAMPLE_INTERVAL_S: Final = 1.0  # a sample looks at every active client
+SAMPLE_INTERVAL_S: Final = 1.0  # sampling is costly: it visits every active client
 NAMED_MAX: Final = 3
 NAMED_SHARE_MIN: Final = 0.1
 
@@ -27,19 +29,19 @@ NAMED_SHARE_MIN: Final = 0.1
 class Work(NamedTuple):
     """A request that waits or is in flight."""
 
-    client: str  # its host, and its name if it has one
+    client: str  # the client's host, and its name if it has one
     command: str
     cost_s: float
 
 
 class _Tick(NamedTuple):
     at_s: float
-    busy_s: float  # its length; only ticks in which the node was busy are kept
+    busy_s: float  # the tick's length; only busy ticks are kept
     sample: Counter[tuple[str, str]]  # microseconds of work, by client and command
 
 
 class SaturationMonitor:
-    """Follows how busy a node was in the last WINDOW_S."""
+    """Tracks how busy a node was in the last WINDOW_S seconds."""
 
     def __init__(
         self, loop: EventLoop, queue: FairQueue, current_work: Callable[[], Iterable[Work]]
@@ -51,13 +53,14 @@ class SaturationMonitor:
         self._is_saturated = False
 
     def cron(self) -> str:
-        """Record a tick. Returns the text of the problem, or "" if the node has room."""
+        """Record a cron tick. Returns a description of the overload, or "" if there is none."""
         now_s, loop_busy_s = self._loop.clock.now_s(), self._loop.busy_s
         length_s = now_s - self._last_s
         is_loop_busy = loop_busy_s - self._loop_busy_s >= BUSY_LOOP_SHARE * length_s
         self._last_s, self._loop_busy_s = now_s, loop_busy_s
         if is_loop_busy or self._queue.waiting_count:
-            # A long gap is a frozen process, or one slow command: no queue.
+            # Cap the tick's length. A long gap means a frozen process or one slow command, not a
+            # queue.
             self._ticks.append(_Tick(now_s, min(length_s, WINDOW_S / 10), self._sample(now_s)))
         while self._ticks and self._ticks[0].at_s <= now_s - WINDOW_S:
             self._ticks.popleft()
@@ -81,7 +84,7 @@ class SaturationMonitor:
         if not total:
             return "it has no processor time to spare, though its own clients ask for little"
         ranked = [(*cause, us / total) for cause, us in work.most_common(NAMED_MAX)]
-        if ranked[0][2] < NAMED_SHARE_MIN:  # such as many web servers
+        if ranked[0][2] < NAMED_SHARE_MIN:  # no single client stands out, so group by command
             commands = Counter[str]()
             for (_, command), us in work.items():
                 commands[command] += us

@@ -17,7 +17,7 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 
-# Both are in real time: they wait for the operating system.
+# These two durations are measured on the real clock, because they wait for the operating system.
 LINGER_S: Final = 0.1  # a burst has ended when no thread was deferred for this long
 RETRY_S: Final = 0.1
 
@@ -25,7 +25,7 @@ Start = Callable[[], None]  # starts one thread, or raises RuntimeError
 
 
 class ThreadStarter:
-    """Starts deferred threads one after the other, on the thread ``thread-starter``. Any thread."""
+    """Starts deferred threads one by one, on the thread ``thread-starter``. Thread-safe."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()  # guards the fields below
@@ -35,23 +35,23 @@ class ThreadStarter:
 
     @property
     def is_active(self) -> bool:
-        """Whether a burst is going on, and the system has threads for it."""
+        """Whether thread starts are deferred: a burst is going on, and the last start did not fail."""
         return self._is_running and not self._is_failing
 
     @property
     def pending_count(self) -> int:
-        """The threads that have yet to start."""
+        """The number of threads that have yet to start."""
         return len(self._deferred) + len(self._urgent)
 
     def activate(self) -> None:
-        """Begin a burst, unless the system has no thread left. This may block."""
+        """Begin to defer thread starts, unless the system has no thread left. This may block."""
         with self._changed, suppress(RuntimeError):
             if not self._is_running:
                 threading.Thread(target=self._run, name="thread-starter", daemon=True).start()
                 self._is_running = True
 
     def start(self, start: Start) -> None:
-        """Start a thread: later in a burst, and otherwise now. Raises RuntimeError."""
+        """Start a thread now, or defer it during a burst of connections. Raises RuntimeError."""
         with self._changed:
             if self.is_active:
                 self._deferred[start] = None
@@ -60,13 +60,13 @@ class ThreadStarter:
         start()
 
     def hurry(self, start: Start) -> None:
-        """Start this thread before those that have no work yet."""
+        """Move this deferred thread to the front of the queue, because it has work to do."""
         with self._changed:
             if start in self._deferred:
                 self._urgent[start] = self._deferred.pop(start)
 
     def cancel(self, start: Start) -> bool:
-        """Give up a deferred thread that has no work. Returns False if it is too late for that."""
+        """Cancel a deferred thread. Returns False if it was already started or marked as urgent."""
         with self._changed:
             if start not in self._deferred:
                 return False
