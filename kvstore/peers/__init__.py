@@ -1,1 +1,1 @@
-"""Lets the nodes act as one server in matters outside the log."""
+"""Cooperation between nodes outside the Raft log, so that they appear as one server."""

@@ -1,7 +1,8 @@
 """Routing information: the advertised master, and the target shards after a migration.
 
-A full node reads both from its store. A witness has no store, but must give the same Sentinel and
-Cluster replies. So the leader sends them to it, repeatedly, because an app message can be lost.
+A node with data reads both from its store. A witness has no data, but must give the same Sentinel
+and Cluster replies. So the leader sends the information to the witness in an app message, which is
+a message between nodes outside the log. Such a message can be lost, so the leader repeats it.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ class Routing:
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        self._received: _LeaderRouting | None = None  # on a witness
-        self._last_sent: Sequence[bytes] = ()  # on a leader
+        self._received: _LeaderRouting | None = None  # set only on a witness
+        self._last_sent: Sequence[bytes] = ()  # used only on the leader
         self._last_sent_s = 0.0
 
     @property
     def is_known(self) -> bool:
-        """False on a witness that has just started."""
+        """Whether the routing is known. A witness does not know it until the leader has sent it."""
         return self._received is not None or not self._node.disk.is_witness
 
     @property
@@ -67,7 +68,8 @@ class Routing:
         if witness_id is None or not self._node.is_leader:
             return
         store = self._machine.store
-        applied_index = store.applied_index  # first, so that the values are at least this recent
+        # Read the index first, so that the values are at least as recent as the index.
+        applied_index = store.applied_index
         texts = [store.system_value(name) or b"" for name in (ADVERTISED_MASTER, MIGRATION_KEY)]
         if texts != self._last_sent or self._node.clock.now_s() > self._last_sent_s + REPEAT_S:
             self._last_sent, self._last_sent_s = texts, self._node.clock.now_s()
@@ -75,7 +77,10 @@ class Routing:
             self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
 
     def on_message(self, applied_index: bytes, master: bytes, encoded_migration: bytes) -> None:
-        """Store routing sent to this witness, unless it is older: the sender may be a deposed leader."""
+        """Store the routing that a leader has sent to this witness.
+
+        A message with a lower applied index is ignored, because it may come from a deposed leader.
+        """
         if self._received is None or self._received.applied_index <= int(applied_index):
             migration = MigrationState.decode(encoded_migration)
             shards = migration.shards if migration else ()

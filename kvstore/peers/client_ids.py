@@ -5,9 +5,9 @@ An id combines cluster time, in TICKS_PER_MS ticks per millisecond, with the nod
 exactly until the year 2109.
 
 A node has no number right after it joins, or while a member is older than 0.6.0. It then counts up
-from a random value. Two such nodes with a million clients each collide once in a billion times.
-These ids are smaller than those with a node number, and larger than those of older versions, which
-count from 1.
+from a random value. If two such nodes have a million clients each, the chance that their ids
+overlap is about one in a billion. These ids are smaller than those with a node number, and larger
+than those of older versions, which count from 1.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from kvstore.state.node_numbers import NODE_NUMBERS_MAX
 from raft.apply.cluster_clock import ClusterClock
 
 TICKS_PER_MS: Final = 8
-# The starting values for nodes without a number. Ids with a node number have been larger since
-# 2004.
+# The starting values for nodes without a number. Ids with a node number are above this range for
+# any date after 2004.
 FALLBACK_START_RANGE: Final = range(2**50, 2**51)
 
 
@@ -40,7 +40,8 @@ class ClientIdGenerator:
 
     def next(self) -> int:
         """Return a new client id. Any thread; the store lock is not needed."""
-        # Until it is synchronized, cluster time may be earlier than this node's last ids.
+        # Use the fallback until the cluster clock is synchronized. Before that, the clock may be
+        # behind the ids that this node issued before its restart.
         node_number = self._node_number() if self._clock.is_synchronized else None
         if node_number is None:
             return next(self._fallback_ids)
@@ -49,7 +50,7 @@ class ClientIdGenerator:
             return self._last_tick * NODE_NUMBERS_MAX + node_number
 
     def is_own(self, client_id: int) -> bool:
-        """Whether the id carries this node's number, so that no other node can have the client."""
+        """Return whether the id has this node's number, so the client can only be here."""
         return (
             client_id >= FALLBACK_START_RANGE.stop
             and client_id % NODE_NUMBERS_MAX == self._node_number()

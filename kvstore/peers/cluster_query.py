@@ -1,13 +1,15 @@
 """Cluster queries: scatter-gather requests that every node answers for itself.
 
 A client may connect to any node and treats the cluster as one server. So node-local facts, such as
-the list of clients, are gathered from all nodes. A query travels as an app message over the peer
-links. The client's thread waits for the answers, which the thread ``cluster-query`` produces on
-each peer.
+the list of clients, are gathered from all nodes. A query travels over the peer links as an app
+message, outside the Raft log. The client's thread waits for the answers, which the thread
+``cluster-query`` produces on each peer.
 
-Rule 1: a query handler never sends a query. Each node has one thread for answers, so two nodes
-could deadlock.
-Rule 2: the originating node has checked the client's permissions. The ACL is the same on all nodes.
+Rule 1: a query handler never sends a query. Each node has only one thread for answers, so two nodes
+could otherwise deadlock.
+
+Rule 2: only the originating node checks the client's permissions. The ACL is the same on all nodes.
+
 Rule 3: an expired query is not executed. Nobody is waiting for it, and a KILL must not take effect
 late.
 """
@@ -36,15 +38,16 @@ log = logging.getLogger(__name__)
 
 QUERY_MESSAGE: Final = b"ASK"  # the app message types
 ANSWER_MESSAGE: Final = b"TELL"
-_KEEPALIVE: Final = -1  # the chunk index and count of a keepalive
-_ANSWERED: Final = b"OK"  # prefixes an answer's values, which may be empty
-TIMEOUT_S: Final = 1.0  # for an answer, and for each further chunk
-KEEPALIVE_INTERVAL_S: Final = 0.2  # while a slow answer is being produced
+_KEEPALIVE: Final = -1  # a keepalive has this as its chunk index and count
+# Precedes an answer's values, so that an answer without values can still be encoded.
+_ANSWERED: Final = b"OK"
+TIMEOUT_S: Final = 1.0  # how long to wait for an answer, and for each further chunk
+KEEPALIVE_INTERVAL_S: Final = 0.2  # how often a node signals that a slow answer is coming
 SLOW_BYTES_S: Final = 1 << 20  # a long query's timeout allows for this transfer rate
-CHUNK_BYTES: Final = 64 << 10  # Raft messages can pass between chunks
+CHUNK_BYTES: Final = 64 << 10  # small, so that Raft messages can pass between chunks
 WAITING_MAX: Final = 1000  # queued queries per node; more are dropped
 
-# What a node computes its answers from: its ``Service``.
+# The object from which a node computes its answers. In the server it is the ``Service``.
 ContextT = TypeVar("ContextT")
 
 _QUERIES: Final[dict[bytes, ClusterQuery[Any]]] = {}
@@ -56,9 +59,11 @@ class ClusterQuery(Generic[ContextT]):
     def __init__(
         self, name: str, answer: Callable[[ContextT, Argv], Iterable[bytes]], *, reads: bool = False
     ) -> None:
-        """``answer`` computes one node's answer. If it is slow, it must yield its values one by one.
+        """Register a type of query.
 
-        With ``reads``, identical queued queries share one answer.
+        ``answer`` computes one node's answer. If it is slow, it must yield its values one by one,
+        so that keepalives can be sent in between. ``reads`` says that the query changes nothing, so
+        identical queued queries can share one answer.
         """
         self.name = name.encode()
         self.answer = answer
@@ -70,7 +75,7 @@ class ClusterQuery(Generic[ContextT]):
 class QueryAnswers(NamedTuple):
     """The nodes' answers to a cluster query."""
 
-    found: Sequence[Sequence[bytes]]  # this node's first
+    found: Sequence[Sequence[bytes]]  # each node's answer, with this node's first
     missing: Sequence[str]  # the nodes that have not answered
 
     @property
@@ -128,7 +133,7 @@ class _PendingQuery:
     number: bytes
     timeout_s: float  # for the first chunk of an answer
     others: dict[MemberId, str]  # the names of the members that have not answered
-    awaited: set[MemberId] = field(default_factory=set)  # those of them that the query reached
+    awaited: set[MemberId] = field(default_factory=set)  # those to which the query was sent
     chunks: SimpleQueue[_Chunk] = field(default_factory=SimpleQueue)
 
 
@@ -145,7 +150,7 @@ class ClusterQueries(Generic[ContextT]):
         self._silent: set[MemberId] = set()
         # Partly received queries. Owned by the event loop.
         self._partial_queries: dict[tuple[MemberId, bytes], tuple[int, _ChunkAssembler]] = {}
-        self._queries: SimpleQueue[tuple[_Chunk, bytes] | None] = SimpleQueue()  # None: the end
+        self._queries: SimpleQueue[tuple[_Chunk, bytes] | None] = SimpleQueue()  # None stops it
         self._thread = threading.Thread(
             target=self._answer_queries, name="cluster-query", daemon=True
         )
@@ -173,13 +178,16 @@ class ClusterQueries(Generic[ContextT]):
         return QueryAnswers(found, [*pending.others.values()])
 
     def query_one(self, to: MemberId, query: ClusterQuery[ContextT]) -> Sequence[bytes] | None:
-        """The answer of one other node; None if it gives none."""
+        """Query one other node, and return its answer, or None if it gives none."""
         others = {each: name for each, name in self._node.peers.other_nodes().items() if each == to}
         answers = [*self._receive_answers(self._send_query(query, (), others))]
         return answers[0] if answers else None
 
     def absent_nodes(self, answers: QueryAnswers) -> dict[str, str]:
-        """The members with data that have not answered, also those known to be dead, and why."""
+        """Return each data node that is missing from ``answers``, by name, with the reason.
+
+        This includes nodes that were not asked because they are known to be down.
+        """
         status, asked = self._node.status(), self._node.peers.other_nodes().values()
         absent = {}
         for each in status.members:
@@ -193,7 +201,7 @@ class ClusterQueries(Generic[ContextT]):
     def query_until_found(self, query: ClusterQuery[ContextT], *args: bytes) -> int:
         """Run a query that at most one node can satisfy. Returns that node's count, or 0.
 
-        Raises OutcomeUnknownError if that node may be one that did not answer.
+        Raises OutcomeUnknownError if nothing was found and some node did not answer.
         """
         if count := int(next(iter(query.answer(self._context, args)))):
             return count
@@ -224,7 +232,10 @@ class ClusterQueries(Generic[ContextT]):
         return pending
 
     def _receive_answers(self, pending: _PendingQuery) -> Iterator[Sequence[bytes]]:
-        """Yield the peers' answers as they arrive. ``pending.others`` is left with those that gave none."""
+        """Yield the peers' answers as they arrive.
+
+        Afterwards ``pending.others`` holds the nodes that gave no answer.
+        """
         assembler = {each: _ChunkAssembler() for each in pending.awaited}
         deadline = RealDeadline(pending.timeout_s)
         try:
@@ -242,7 +253,7 @@ class ClusterQueries(Generic[ContextT]):
                 if text is None:
                     continue
                 pending.awaited.discard(chunk.sender)
-                if text:  # else that node can't answer
+                if text:  # an empty text means that the node could not answer
                     del pending.others[chunk.sender]
                     yield _decode_args(zlib.decompress(text))[1:]
         finally:
@@ -251,7 +262,7 @@ class ClusterQueries(Generic[ContextT]):
     # ---- Thread raft-loop ----
 
     def on_query(self, *args: bytes) -> None:
-        """Handle a chunk of a peer's query. Continues in ``_answer_queries`` on cluster-query."""
+        """Handle a chunk of a peer's query. A complete query is queued for ``_answer_queries``."""
         chunk = _Chunk.decode(args)
         query_key = chunk.sender, chunk.number
         if chunk.chunk_index == 0 and chunk.chunk_count > 1:
@@ -288,12 +299,13 @@ class ClusterQueries(Generic[ContextT]):
                 if (query := self._queries.get()) is None:
                     return
                 queries.append(query)
-            # Safe to share: computed after all these queries arrived.
+            # Identical read-only queries share one answer. That is not stale, because it is
+            # computed after all of them have arrived.
             shared: dict[bytes, bytes] = {}
             for chunk, text in queries:
                 now_ms = self._node.cluster_clock.now_ms()
-                # An empty answer shows that this node is alive, but the query expired or is
-                # unknown.
+                # If the query has expired or is unknown, send an empty answer, which still shows
+                # that this node is alive.
                 answer = b""
                 if now_ms <= chunk.until_ms:
                     answer = shared.get(text) or self._execute_query(chunk, text, shared)

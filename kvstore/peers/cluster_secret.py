@@ -1,13 +1,14 @@
 """The cluster secret, which all nodes share and use to authenticate each other.
 
-Without ``--cluster-secret-file`` all nodes of one user on one host use the same file, which the
+Without ``--cluster-secret-file``, all nodes of one user on one host use the same file, which the
 first of them creates. A node records that file's path and content in its data directory. So it
-still finds its secret when started by sudo or cron, with another home directory. A new node
-consults the records of the nodes whose data directories are next to its own.
+still finds its secret when sudo or cron starts it with another home directory. A new node consults
+the records of the nodes whose data directories are next to its own.
 
-Each line is a secret. A node authenticates with the first, and accepts all. So a secret is rotated
-in three steps, each on all nodes before the next: add the new one as the second line, then put it
-first, then remove the old one. The file is reloaded when it changes.
+Each line of the file is a secret. A node authenticates with the first, and accepts all. So a secret
+is rotated in three steps, each of which is finished on all nodes before the next: add the new
+secret as the second line, then put it first, then remove the old one. The file is reloaded when it
+changes.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ from raft.util.text_file import strip_bom
 log = logging.getLogger(__name__)
 
 SECRET_BYTES: Final = 32
-SECRET_CHARS_MIN: Final = 16  # of a secret that somebody has made up
+SECRET_CHARS_MIN: Final = 16  # the minimum length of a hand-written secret
 
-# In the data directory of a node that has found its secret by itself.
-PATH_FILE: Final = "cluster-secret-path"  # where the file is
-COPY_FILE: Final = "cluster-secret"  # in case that file is lost
-# The caller's id in the handshake of a repair, and of nothing else. Nodes and tools prove the secret to
-# whatever answers at a member's address, and that could pass the proof on with a request of its own.
+# A node without --cluster-secret-file keeps these two files in its data directory.
+PATH_FILE: Final = "cluster-secret-path"  # holds the path of the secret file
+COPY_FILE: Final = "cluster-secret"  # a copy, in case the secret file is lost
+# The caller id that a tool uses in its handshake only to repair an ACL user. Nodes and tools prove
+# the secret to whoever answers at a member's address, and an impostor there could relay that proof
+# with a request of its own. With a separate id, a relayed ordinary proof can't change users.
 REPAIR_CALLER_ID: Final = "f" * 16
 
 
@@ -42,9 +44,10 @@ class SecretFileError(Exception):
 
 
 def default_paths() -> list[Path]:
-    """Where all nodes of this user on this host look for their secret, in order of preference.
+    """Return the default paths of the secret file for this user, in order of preference.
 
-    Services and containers often have no home directory, or one that can't be written to.
+    The fallback in /var/tmp is for services and containers, which often have no writable home
+    directory.
     """
     directories = [Path(f"/var/tmp/kv-store-{os.getuid()}")]
     with suppress(RuntimeError):
@@ -56,7 +59,7 @@ class SecretFile:
     """The cluster secret file, reloaded when it changes."""
 
     def __init__(self, given: Path | None, data_dir: Path) -> None:
-        """``given`` has to exist. Raises SecretFileError."""
+        """Open the ``given`` file, or else find or create the default one. Raises SecretFileError."""
         self.path = _known_secret_path(given, data_dir) or _default_secret_file(data_dir)
         self._data_dir = data_dir
         self._is_given = given is not None
@@ -68,7 +71,10 @@ class SecretFile:
             raise SecretFileError(self._error_text)
 
     def secrets(self) -> tuple[bytes, ...]:
-        """All secrets, our own first. If the file can't be read now, those that it had."""
+        """Return all accepted secrets, with the one that this node uses first.
+
+        If the file can't be read at the moment, returns the secrets that were last read from it.
+        """
         error_text = ""
         try:
             content = self.path.read_bytes()
@@ -85,14 +91,14 @@ class SecretFile:
         return self._known
 
     def record_in_data_dir(self) -> None:
-        """Record the secret and its path with the data. Call once the cluster has accepted it."""
+        """Save the secret and its path in the data directory, once the cluster has accepted it."""
         self.secrets()
         content, path = self._content, self.path.absolute()
         if content is None or content == self._recorded or self._is_given:
             return
         self._recorded = content
-        # If only the copy is left, it becomes the recorded path: what others put at the old one
-        # belongs to another cluster.
+        # If the original file is gone and the node uses its copy, the copy becomes the recorded
+        # path. A file that appears at the old path later belongs to another cluster.
         records = {COPY_FILE: content, PATH_FILE: os.fsencode(path)}
         try:
             for name, text in records.items():
@@ -105,7 +111,7 @@ class SecretFile:
 
 
 def check_secret_file(given: Path | None, data_dir: Path) -> None:
-    """Raises SecretFileError if ``SecretFile`` would find a file that it can't use. It creates none."""
+    """Raise SecretFileError if ``SecretFile`` would find an unusable file. Creates no file."""
     path = _known_secret_path(given, data_dir)
     if path is None:
         path = default_paths()[0]
@@ -113,7 +119,7 @@ def check_secret_file(given: Path | None, data_dir: Path) -> None:
             _check_owner(path.parent)
             _check_owner(path)
         except OSError:
-            return  # the start creates the file, or goes on to the next place
+            return  # a real start would create the file, or try the next location
     try:
         parse_secrets(path.read_bytes())
     except (OSError, ValueError) as error:
@@ -128,22 +134,23 @@ def _explain_unusable(path: Path, error: Exception) -> str:
 
 
 def parse_secrets(content: bytes) -> tuple[bytes, ...]:
-    """The secrets in a file, our own first. Raises ValueError."""
+    """Parse the secrets in a file, with the one that this node uses first. Raises ValueError."""
     found = tuple(filter(None, map(bytes.strip, strip_bom(content).splitlines())))
     if not found or min(map(len, found)) < SECRET_CHARS_MIN:
         raise ValueError(f"a secret needs at least {SECRET_CHARS_MIN} characters")
-    # Older nodes take a byte order mark for a part of the secret. They go on to work with newer ones,
-    # and so do nodes of which only some have the mark.
+    # Older nodes treat a byte order mark as part of the secret. Accept the first secret both with
+    # and without one, so that old and new nodes work together, even if only some of their files
+    # have the mark.
     marked = codecs.BOM_UTF8 + found[0]
     return (marked, *found) if content.startswith(codecs.BOM_UTF8) else (*found, marked)
 
 
 class PeerAuthPolicy:
-    """Whether peers must authenticate with the cluster secret.
+    """Records whether peers must authenticate with the cluster secret.
 
-    They need not only while a cluster from before 0.4.0 is upgraded. The log says when that is
-    over. After a crash the log is applied only once there is a leader, so a marker file records it
-    too.
+    Authentication is optional only while a cluster from before 0.4.0 is being upgraded. A log entry
+    makes it mandatory. A marker file records that too, because after a crash the log is applied
+    only once there is a leader.
     """
 
     def __init__(self, data_dir: Path) -> None:
@@ -166,7 +173,7 @@ def _known_secret_path(given: Path | None, data_dir: Path) -> Path | None:
 
 
 def _recorded_secret_path(data_dir: Path) -> Path | None:
-    """The file that the node with this data has used before."""
+    """Return the secret file that this data directory's node used before, or its copy, or None."""
     copy = data_dir / COPY_FILE
     try:
         path = Path(os.fsdecode((data_dir / PATH_FILE).read_bytes()))
@@ -176,10 +183,13 @@ def _recorded_secret_path(data_dir: Path) -> Path | None:
 
 
 def _sibling_recorded_path(data_dir: Path) -> Path | None:
-    """The secret file of a node in a sibling directory. Only for new nodes: those may hang."""
+    """Return the secret file that a node in a sibling directory has recorded, or None.
+
+    Only a node without a record of its own calls this, because reading other directories may hang.
+    """
     parent = data_dir.parent
     if not parent.is_dir() or parent.stat().st_mode & 0o002:
-        return None  # anybody could have put it there
+        return None  # any user could have planted a record there
     others = [
         _recorded_secret_path(directory.parent)
         for directory in sorted(parent.glob(f"*/{PATH_FILE}"))
@@ -199,7 +209,8 @@ def _default_secret_file(data_dir: Path) -> Path:
             log.debug("no cluster secret at %s: %s", path, error)
         else:
             return path
-    path = data_dir / COPY_FILE  # whoever can change this directory has the node anyway
+    # As a last resort, use the data directory. Anyone who can write there controls the node anyway.
+    path = data_dir / COPY_FILE
     try:
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         _create_secret_file(path)
@@ -212,7 +223,7 @@ def _default_secret_file(data_dir: Path) -> Path:
 
 
 def _check_owner(path: Path) -> None:
-    """Raises PermissionError if somebody else may have put this there: anybody can in /var/tmp."""
+    """Raise PermissionError if another user may have planted this path, as anyone can in /var/tmp."""
     link, status = path.lstat(), path.stat()
     if {link.st_uid, status.st_uid} != {os.getuid()}:
         raise PermissionError(f"{path} belongs to another user")
@@ -231,7 +242,10 @@ def _create_secret_file(path: Path) -> None:
 
 @contextmanager
 def _temp_file(path: Path, content: bytes) -> Iterator[Path]:
-    """Yields a file beside ``path`` that is on disk. Raises OSError."""
+    """Write ``content`` durably to a temporary file beside ``path``, and yield its path.
+
+    The file is removed afterwards. Raises OSError.
+    """
     draft = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
     try:
         write_new_file(draft, [content])

@@ -1,11 +1,14 @@
-"""``HealthMonitor``: since when a node's problems last, their log lines, and the other nodes' reports.
+"""``HealthMonitor``: tracks how long a node's problems last, logs them, and shares them with peers.
 
-Rule 1: a problem is logged, and sent to the other nodes, once two checks in a row have found it. A
-node that has just woken, or is in an election, briefly finds some that concern nobody.
-Rule 2: a node that has problems repeats its report, and the others forget it if it does not. So a
-lost message or a dead node leaves nothing behind, and a healthy cluster sends nothing.
+Rule 1: a problem is logged, and sent to the other nodes, only once two checks in a row have found
+it. A node that has just woken up, or is in an election, briefly sees problems that don't matter.
 
-``kvstore/health/`` decides what a problem is. One thread calls ``update``; any may call the rest.
+Rule 2: a node that has problems repeats its report, and the others forget a report that is not
+repeated. So a lost message or a dead node leaves no stale report, and a healthy cluster sends
+nothing.
+
+``kvstore/health/`` decides what counts as a problem. One thread calls ``update``, and any thread
+may call the other methods.
 """
 
 from __future__ import annotations
@@ -28,8 +31,9 @@ from raft.util.json_input import parse_json
 log = logging.getLogger(__name__)
 
 HEALTH_MESSAGE: Final = b"HEALTH"  # the app message type
-EXPIRY_S: Final = 3.5  # of a report, which is repeated each second
-# What no election and no client can cure. The other flaws come and go, and are logged as warnings.
+EXPIRY_S: Final = 3.5  # a report, normally sent each second, expires after this
+# These problems need an operator, so they are logged as errors. The others may pass by themselves,
+# and are logged at a lower level.
 _ERRORS: Final = frozenset(
     (
         *(Code.STRANDED, Code.TWO_CLUSTERS, Code.CERTIFICATE, Code.PASSWORD_FILE),
@@ -39,7 +43,7 @@ _ERRORS: Final = frozenset(
 
 
 class PeerReport(NamedTuple):
-    """What another node has observed."""
+    """The problems that another node has reported."""
 
     problems: Sequence[Problem]
     failures_tolerated: int
@@ -52,21 +56,25 @@ class HealthMonitor:
     def __init__(self, node: RaftNode) -> None:
         self._node = node
         self._clock = node.clock
-        self.alarms: dict[Code, str] = {}  # the findings of checks on other threads; "" for none
-        # The share of its keys that each starting member has loaded, by name. Replaced as a whole.
+        # The latest result of each check that runs on another thread. "" means no problem.
+        self.alarms: dict[Code, str] = {}
+        # For each member that is starting, by name, the fraction of its keys that it has loaded.
+        # The mapping is replaced, never changed in place.
         self.loading_members: Mapping[str, float] = {}
-        self.backup_duty_since_s: float | None = None  # None: another node makes the backups
-        self._since: dict[object, int | None] = {}  # of the last check's problems, by their key
+        # Since when this node has been responsible for the backups, or None if it is not.
+        self.backup_duty_since_s: float | None = None
+        self._since: dict[object, int | None] = {}  # when each current problem began, by its key
         self._logged: dict[object, Problem] = {}
         self._peer_reports: dict[str, PeerReport] = {}  # by node name
-        self._has_reported = False  # the last report had problems, so another must end them
+        # Whether the last report listed problems. If so, another report must follow to clear them.
+        self._has_reported = False
 
     def set_alarm(self, code: Code, text: str) -> None:
         """Record what a check has found. An empty text clears it."""
         self.alarms[code] = text
 
     def dated(self, problems: Iterable[Problem]) -> list[Problem]:
-        """The problems that this node observes now, each with the time of its beginning."""
+        """Return these problems, each with ``since`` set to the time when it was first seen."""
         now = int(time.time())
         return [replace(each, since=self._since.get(each.key, now)) for each in problems]
 
@@ -85,7 +93,11 @@ class HealthMonitor:
     def update(
         self, status: NodeStatus, own: Sequence[Problem], from_primary: Sequence[Problem]
     ) -> None:
-        """Process a check's result. ``from_primary`` is what the primary knows about this node."""
+        """Log and report the problems that a health check has found.
+
+        ``own`` are this node's findings. ``from_primary`` are the problems that the primary sees in
+        this node.
+        """
         lasting = [each for each in own if each.key in self._since]
         self._since = {each.key: each.since for each in own}
         self._log_changes({each.key: each for each in (*from_primary, *lasting)})
@@ -97,7 +109,8 @@ class HealthMonitor:
             if key not in self._logged:
                 level = logging.WARNING if each.degrades else logging.INFO
                 level = logging.ERROR if each.code in _ERRORS else level
-                # The code is in the format, so that each problem has its own rate limit.
+                # Put the problem's code into the format string, because the log's rate limit is per
+                # format.
                 text = f"problem began code={each.code} nodes=%s: %s. %s"
                 log.log(level, text, ",".join(each.nodes), each.text, each.cure)
         for key, each in self._logged.items():

@@ -1,6 +1,7 @@
-"""``StoppingNodes``: which nodes are about to stop, so that none sends its clients to those.
+"""``StoppingNodes``: tracks which nodes are about to stop, so that no clients are sent to them.
 
-Each says so in an app message. If that is lost, another node only takes longer to stop.
+A node announces its stop in a message to its peers. If that message is lost, the only harm is that
+another stopping node takes longer to stop.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ STOPPING_MESSAGE: Final = b"STOPPING"  # the app message's type
 
 
 class StoppingNodes:
-    """The processes that have announced their stop. Any thread."""
+    """The node processes that have announced that they are stopping. Thread-safe."""
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
@@ -32,7 +33,7 @@ class StoppingNodes:
         self._boot_ids[member_id.decode()] = boot_id.decode()
 
     def can_others_serve(self) -> bool:
-        """Whether a majority of the voters goes on running without this node."""
+        """Return whether a majority of the voters will keep running once this node has stopped."""
         node = self._node
         membership = node.membership
         return membership.has_quorum(

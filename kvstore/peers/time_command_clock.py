@@ -13,7 +13,7 @@ AHEAD_US_MAX: Final = 10_000
 
 
 class UniqueClock:
-    """Generates this node's share of cluster-wide unique timestamps."""
+    """Generates timestamps that no other node of the cluster generates."""
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
@@ -21,7 +21,7 @@ class UniqueClock:
         self._times = UniqueTimestamps()
 
     def next_us(self) -> int:
-        """Unix time in microseconds. Any thread."""
+        """Return a unique Unix time in microseconds. Any thread may call this."""
         member_ids = sorted(each.member_id for each in self._node.membership.members)
         me = self._node.identity.member_id
         position = member_ids.index(me) if me in member_ids else 0
@@ -29,7 +29,8 @@ class UniqueClock:
         with self._lock:
             now_us = self._node.cluster_clock.unix_us()
             time_us = self._times.next(now_us, remainder, modulus)
-            # More members mean fewer timestamps for each. Don't issue them faster than real time.
+            # The members divide the microseconds among themselves, so a node can use up its share.
+            # Slow down rather than run ahead of real time.
             if time_us > now_us + AHEAD_US_MAX:
                 time.sleep(modulus / 1e6)
             return time_us
