@@ -1,46 +1,55 @@
-"""The wire protocol of batch sessions: tags the requests of one connection. See docs/adr/0038.
+"""The wire protocol of batch sessions, which let a client retry any request safely.
+
+The client groups its requests into numbered batches. This module gives each command a *tag*
+(session, batch, attempt and position), by which the store recognizes a retry. See docs/adr/0038.
 
     ONCE HELLO
-        Begins session mode. Returns the lowest batch number: cluster time in ns. From now on every
-        write must be in a batch, and WATCH answers ``OK token``.
+        Begins session mode. Returns the lowest batch number to use, which is cluster time in ns.
+        From then on every write must be in a batch, and WATCH answers ``OK token``.
     ONCE BATCH session batch count
-        Has no reply; ``count`` ordinary requests follow, within the limits of
-        ``kvstore/protocol/limits.py``.
-        The session is a random number below 2^62. Batch numbers grow with the clock. The client
-        reads all replies before its next batch.
+        Has no reply. ``count`` ordinary requests follow, within the limits of
+        ``kvstore/protocol/limits.py``. The session is a random number below 2^62. Batch numbers
+        grow with the clock. The client reads all replies before it sends its next batch.
     ONCE RESUME session batch attempt position count
-        A later attempt, at any node, after a lost connection or the error RESUME: the unanswered
-        requests follow. Positions count from 0, attempts from 1. The client first restores its login,
-        watches, database and an open MULTI. Returns OK, or EXPIRED if the outcome is unknown.
+        Retries a batch, at any node, after a lost connection or the error RESUME. The unanswered
+        requests follow. Positions count from 0, and attempts from 1. The client first restores its
+        login, watches, database and any open MULTI. Returns OK, or EXPIRED if the outcome is
+        unknown.
     ONCE FAILWATCH
-        Makes the next EXEC fail, like a changed key: for a repeated WATCH that has another token.
+        Makes the next EXEC fail as if a watched key had changed. A client sends this if it has
+        repeated a WATCH after reconnecting, and got a different token.
     ONCE ACK session batch
-        The next batch after a blocking pop of a list or sorted set, before the element is used.
-        Returns 1, or 0 if it was requeued: pop again.
+        Acknowledges a blocking pop from a list or sorted set. The client sends it as its next
+        batch, before it uses the element. Returns 1, or 0 if the element was requeued, in which
+        case the client must pop again.
     ONCE NACK session batch
-        Requeues that element, once, if the application did not get it. Returns 1, or 0 if nothing
-        was requeued. It is sent in another session, and works after the ACK too, until the next
-        batch of the pop's session: for the newest 64 MiB of pops, or 3 % of ``--max-memory``.
+        Requeues the popped element if the application did not get it. Returns 1, or 0 if nothing
+        was requeued. It is sent in another session. It works after the ACK too, until the pop's
+        session begins its next batch, but only for the newest 64 MiB of pops (or 3 % of
+        ``--max-memory``, if that is less).
 
-Every logged-in user may send these, also during CLIENT PAUSE. A request in a batch has three more errors:
+Every logged-in user may send these commands, even during CLIENT PAUSE. A request in a batch can get
+three additional errors:
 
-    RESUME      Send the unanswered requests again, after ONCE RESUME.
-    EXPIRED     Nothing from there on was done. Reconnect, and send the rest as a new batch.
-    REPLYLOST   The reply was not kept: it was over the batch's limit, or came from KEYS, SCAN or a
-                long SORT. Unless the text says "was executed once", the request took effect once
-                or not at all.
+    RESUME      Send ONCE RESUME, and then the unanswered requests again.
+    EXPIRED     Neither this request nor any later one was executed. Reconnect, and send them as a
+                new batch.
+    REPLYLOST   The reply was not kept, because it was over the batch's limit, or came from KEYS,
+                SCAN or a long SORT. Unless the text says "was executed once", the request took
+                effect once or not at all.
 
-``kvstore/server_commands/once_commands.py`` has the subcommands about the connection: probes, fences,
-scripts and discovery.
+``kvstore/server_commands/once_commands.py`` has the other subcommands, for probes, fences, scripts
+and discovery.
 
-Rule 1: one batch is in flight at a time, and it is held until all of it has arrived. Only then is
-it known which reads precede a write. Those go through the log, and their replies are kept: run
-again after a failover, they would see the write.
-Rule 2: in session mode no write executes without a tag. One outside a batch is refused, and one
-that has lost its tag on the way ends the connection.
+Rule 1: only one batch is in flight at a time, and it is held until all of it has arrived. Only then
+is it known which reads precede a write. Such reads go through the log, and their replies are kept.
+If they ran again after a failover, they would see the later write.
+
+Rule 2: in session mode, no write executes without a tag. A write outside a batch is refused. If a
+write somehow loses its tag inside the server, the connection is closed.
 
 ``kvstore/state/batch_sessions.py`` has the replicated side, and ``kvstore/execution/resume.py``
-continues a batch. Used by whichever thread owns the connection's requests.
+continues a batch. This module runs on whichever thread is handling the connection's requests.
 """
 
 from __future__ import annotations
@@ -74,9 +83,9 @@ _ACKS: Final = ([b"ONCE", b"ACK"], [b"ONCE", b"NACK"])
 
 
 class _Role(Enum):
-    """What a command means for the tags of its batch."""
+    """The kind of a command, as far as tagging a batch is concerned."""
 
-    WRITE = auto()  # or a script that may write
+    WRITE = auto()  # includes scripts that may write
     READ = auto()
     MULTI = auto()
     EXEC = auto()
@@ -116,7 +125,7 @@ class BatchHeader(NamedTuple):
     session: int
     batch: int
     attempt: int  # 0 for ONCE BATCH
-    position: int  # of the first request that follows
+    position: int  # the position in the batch of the first request that follows
     requests_count: int
 
     @property
@@ -145,7 +154,7 @@ def _parse_header(argv: Argv) -> BatchHeader | None:
 
 
 class ResumeRequest(list[bytes]):
-    """A valid ONCE RESUME. Unlike ONCE BATCH it is a request too, which precedes those of its batch."""
+    """A valid ONCE RESUME. Unlike ONCE BATCH it gets a reply, so it runs as the first request."""
 
     def __init__(self, header: BatchHeader, *, has_writes: bool) -> None:
         super().__init__((b"ONCE", b"RESUME"))
@@ -164,8 +173,9 @@ class BatchSessionMode:
     """Collects and tags the batches of a connection that has sent ONCE HELLO."""
 
     def __init__(self, scripts_added_count: int = 0) -> None:
-        self.scripts_added_count = scripts_added_count  # of the ``ScriptCache``, at ONCE HELLO
-        self.is_broken = False  # by an invalid batch: the connection closes after its error
+        # The ``ScriptCache``'s count of added scripts at the time of ONCE HELLO.
+        self.scripts_added_count = scripts_added_count
+        self.is_broken = False  # set by an invalid batch; the connection then closes
         # The batch that is arriving.
         self._next_header: BatchHeader | None = None
         self._held: list[ParsedRequest] = []
@@ -174,9 +184,10 @@ class BatchSessionMode:
     def parse_fast_path(
         self, client: ConnectionState, data: bytes, parse: Callable[[bytes], Sequence[list[bytes]]]
     ) -> Sequence[list[bytes]]:
-        """The requests in ``data`` if it is one whole first attempt, or only GETs. Otherwise none.
+        """Parse ``data`` in one step, if it is exactly one complete ONCE BATCH or holds only GETs.
 
-        ``parse`` is ``RequestParser.parse_resp_fast_path``.
+        Otherwise return no requests, and the caller uses the general path. ``parse`` is
+        ``RequestParser.parse_resp_fast_path``.
         """
         if self._next_header is not None or self.is_broken:
             return []
@@ -199,7 +210,10 @@ class BatchSessionMode:
         return requests
 
     def take(self, client: ConnectionState, items: Sequence[ParsedRequest]) -> list[ParsedRequest]:
-        """Hold the items of an incomplete batch, and return those that can execute now."""
+        """Accept parsed requests, and return those that can execute now.
+
+        The requests of a batch are held back until the whole batch has arrived.
+        """
         ready: list[ParsedRequest] = []
         for item in items:
             if self.is_broken:
@@ -219,7 +233,7 @@ class BatchSessionMode:
         return ready
 
     def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
-        """End the batch with the items that have arrived, and return what is to execute."""
+        """End the current batch now, and return the requests that have arrived, tagged."""
         header, items = self._next_header, self._held
         self._next_header, self._held, self._held_bytes = None, [], 0
         if header is None:
@@ -249,7 +263,7 @@ class BatchSessionMode:
 def _tag_commands(
     client: ConnectionState, header: BatchHeader, items: list[ParsedRequest] | list[list[bytes]]
 ) -> bool:
-    """Tag the store commands of a batch up to its last write, in place. Returns whether it has one."""
+    """Tag a batch's store commands, in place, up to its last write. Returns whether it has a write."""
     found: list[tuple[int, _Role]] = []
     last_write = -1
     is_queued, exec_writes = client.queue is not None, True
@@ -259,7 +273,7 @@ def _tag_commands(
             found.append((at, role))
             last_write, exec_writes = at, True
         elif role is _READ:
-            if not is_queued:  # a transaction has one tag, that of its EXEC
+            if not is_queued:  # the tag of its EXEC covers a queued read
                 found.append((at, role))
         elif role is _Role.MULTI and not is_queued:
             is_queued, exec_writes = True, False
@@ -284,15 +298,16 @@ def _tag_commands(
 
 
 def precedes_write(argv: Argv) -> bool:
-    """Whether a write follows this store command in its batch, so that its reply must be kept."""
+    """Return whether a write follows this command in its batch. If so, its reply must be kept."""
     tag: BatchTag | None = getattr(argv, "tag", None)
     return tag is not None and bool(tag.flags & PRECEDES_WRITE)
 
 
 def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
-    """The tag of each command in session mode, or None if it needs none. Fast-path SETs have one for all.
+    """Return the tag of each command in session mode, or None for a command that needs none.
 
-    Raises ProtocolError for a write without a tag.
+    For fast-path SETs, only the first SET's tag is returned. Raises ProtocolError for a write
+    without a tag.
     """
     if type(commands) is FastPathSets and commands.tag is not None:
         return [commands.tag]
@@ -304,6 +319,7 @@ def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
         elif _role_of(argv) in (_WRITE, _Role.EXEC):
             raise ProtocolError("a write is not part of a batch")
         if tag is not None and bool(tag.flags & IS_RESP3) != (protocol == 3):
-            tag = tag._replace(flags=tag.flags ^ IS_RESP3)  # the batch had a HELLO
+            # A HELLO within the batch has changed the RESP version since the command was tagged.
+            tag = tag._replace(flags=tag.flags ^ IS_RESP3)
         tags.append(tag)
     return tags

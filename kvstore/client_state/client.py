@@ -52,8 +52,8 @@ class LastRequest:
 
     def __init__(self, at_s: float) -> None:
         self.command = ""  # for example CONFIG|GET
-        self.at_s = at_s  # or when part of the next one arrived
-        self.leader_changes = 0  # the node's count when the command arrived
+        self.at_s = at_s  # when the command, or a part of the next one, arrived
+        self.leader_changes = 0  # the node's count of leader changes at that time
 
 
 class Activity:
@@ -65,22 +65,25 @@ class Activity:
         self.token = b""  # set by ONCE ID
         # Whether the node owes a reply that it has not produced yet.
         self.is_executing: Callable[[], bool] = lambda: False
-        self.pushed_s: float | None = None  # when it was last given a push message
+        self.pushed_s: float | None = None  # when the client was last sent a push message
         self.received_bytes = 0
-        self.sent_bytes = 0  # counted when they are produced, which may be long before they leave
+        self.sent_bytes = 0  # counted when the output is produced, not when it is sent
 
 
 class WriteHistory:
-    """What WAIT must know about a client's writes."""
+    """The record of a client's writes that WAIT needs."""
 
     __slots__ = ("has_inherited", "has_lost", "last_index", "uncommitted")
 
     def __init__(self) -> None:
-        self.last_index = 0  # in the log
-        # By term, the index of its last write that was acknowledged before the commit.
+        self.last_index = 0  # the log index of the client's last write
+        # For each term, the index of the client's last write that was acknowledged before it was
+        # committed. With asynchronous replication, such a write can be lost.
         self.uncommitted: dict[int, int] = {}
-        self.has_lost = False  # WAIT has found a lost write, and none has followed
-        self.has_inherited = False  # those of an earlier connection, at an unknown index
+        self.has_lost = False  # WAIT found a lost write, and the client has not written since
+        # Whether the client continues an earlier connection, whose writes have an unknown log
+        # index.
+        self.has_inherited = False
 
 
 class ReplicationState:
@@ -88,10 +91,10 @@ class ReplicationState:
 
     def __init__(self) -> None:
         self.port = 0  # REPLCONF listening-port
-        self.rdb_only = False  # it wants a full sync without the command stream
+        self.rdb_only = False  # the replica wants only the RDB file, not the command stream
         self.rdb_filter: RdbFilter | None = None  # limits what the RDB file holds
-        self.dialect = Dialect.REDIS_7_0  # the RDB format that it is known to read
-        self.replica: RedisReplica | None = None  # set once it is a Redis replica
+        self.dialect = Dialect.REDIS_7_0  # the RDB format that the replica can read
+        self.replica: RedisReplica | None = None  # set by SYNC or PSYNC
 
 
 class Client:
@@ -103,29 +106,34 @@ class Client:
         self.socket = ClientSocket(sock, address, service.node.loop)
         # None until authenticated. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
-        # ``user`` is at least as new as this. Only ``refresh_user`` changes it.
+        # The ACL revision that ``user`` is known to reflect. Only ``refresh_user`` changes this
+        # field.
         self.acl_revision = service.store.acl_revision
         self.began_s = self.service.clock.now_s()
         # RESP or plain text; None before the first request.
         self.wire_protocol: ClientProtocol | None = None
         self.name = b""
         self.protocol = 2  # the version of RESP
-        self.is_cluster_aware = False  # it has sent CLUSTER, as cluster clients do
-        self.is_probing = False  # it has sent ONCE PROBE, which needs no login
-        self.is_proxied = False  # ONCE PROXY: it is told of no other node
-        self.is_readonly = False  # READONLY: a secondary may answer its reads
-        self.is_recorded = True  # in the statistics; False while it lists keys for the status page
-        self.touches_keys = True  # its reads count as key access; False after CLIENT NO-TOUCH
+        self.is_cluster_aware = False  # set once the client has sent CLUSTER
+        self.is_probing = False  # set once the client has sent ONCE PROBE, which needs no login
+        # Set by ONCE PROXY. Discovery commands then hide the other nodes from this client.
+        self.is_proxied = False
+        self.is_readonly = False  # set by READONLY; a secondary may then answer its reads
+        # Whether the client's commands count in the statistics. They don't while it lists keys for
+        # the status page.
+        self.is_recorded = True
+        self.touches_keys = True  # whether reads count for LRU and LFU; see CLIENT NO-TOUCH
         self.database = 0  # set by SELECT
         self.queue: CommandQueue | None = None  # the commands queued since MULTI
-        self.watched = WatchedKeys()  # for its next EXEC
+        self.watched = WatchedKeys()  # the keys of WATCH, for the next EXEC
         self.session_mode: BatchSessionMode | None = None  # set by ONCE HELLO
         self.state = OPEN
         self.command_state = ON_THREAD
-        self._state_lock = threading.Lock()  # guards changes of both
-        self.passed_barrier: Barrier | None = None  # by the event loop, for the next command
+        self._state_lock = threading.Lock()  # guards changes to state and command_state
+        # A read barrier that the event loop has already waited for, on behalf of the next command.
+        self.passed_barrier: Barrier | None = None
         self.writes = WriteHistory()
-        self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
+        self.replies_to_skip: float = 0  # set by CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
         self.flow = Flow()
         self.activity = activity = Activity()
@@ -137,13 +145,17 @@ class Client:
         )
         self.reserve_claim = ReserveClaim()
         self.replication = ReplicationState()
-        # Both buffer received requests that have not run yet.
+        # These two objects buffer received requests that have not run yet, which CLIENT LIST
+        # reports.
         self.parser: Parser | None = None
         self.reply_socket: DuplexSocket | None = None
-        # Opened when the client may get pushes. All output then goes through it.
+        # Opened when the client may get push messages. All its output then goes through this
+        # buffer.
         self.output_buffer: OutputBuffer | None = None
-        self.receives_pushes = False  # at any time, so no reply may bypass the output buffer
-        # Asks its thread to set that up; any thread.
+        # Whether a push message may arrive at any time. If so, no reply may bypass the output
+        # buffer.
+        self.receives_pushes = False
+        # Asks the client's thread to prepare for push messages. Any thread may call it.
         self.wake_for_pushes: Callable[[], None] = lambda: None
         # Its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``.
         self.cache: ClientCache | None = None
@@ -151,12 +163,12 @@ class Client:
     # ---- States: see ``client_states.py`` ----
 
     def drain(self) -> None:
-        """Mark the client as DRAINING, unless it is further along. Any thread."""
+        """Mark the client as DRAINING, unless it is already CLOSING. Any thread may call this."""
         with self._state_lock:
             self.state = max(self.state, DRAINING)
 
     def close_after_reply(self) -> None:
-        """Answer no command after the current one."""
+        """Close the connection after the reply to the current command."""
         with self._state_lock:
             self.state = CLOSING
 
@@ -165,7 +177,10 @@ class Client:
         return self.state is CLOSING
 
     def transition(self, event: str) -> bool:
-        """Change ``command_state`` as TRANSITIONS says. False if the event has no effect. Any thread."""
+        """Apply an event to ``command_state``, following TRANSITIONS. Any thread may call this.
+
+        Returns False if the event has no effect in the current state.
+        """
         with self._state_lock:
             following = TRANSITIONS[event].get(self.command_state)
             self.command_state = following or self.command_state
@@ -176,12 +191,20 @@ class Client:
         return self.command_state is ON_LOOP
 
     def require_thread(self) -> None:
-        """Raise WouldBlockError on the event loop. Call it before a command waits or has an effect."""
+        """Raise WouldBlockError if the current command is running on the event loop.
+
+        The command is then run again on the client's thread. So call this before a command waits or
+        has any effect.
+        """
         if self.command_state is ON_LOOP:
             raise WouldBlockError
 
     def pass_barrier(self, barrier: Barrier) -> None:
-        """Wait for the barrier. Raises a RaftError, or BarrierNeededError on the event loop."""
+        """Wait for a read barrier, unless the event loop has already passed it for this command.
+
+        Raises a RaftError if the barrier fails. On the event loop, which can't wait, it raises
+        BarrierNeededError.
+        """
         if barrier is self.passed_barrier:
             return
         if self.command_state is ON_LOOP:
@@ -192,20 +215,21 @@ class Client:
 
     def refresh_user(self) -> None:
         """Bring ``user`` and ``acl_revision`` up to date. Call it just before a request's admission."""
-        revision = self.service.machine.store.acl_revision  # first: another thread may be applying
+        # Read the revision before the user, because another thread may be applying a change.
+        revision = self.service.machine.store.acl_revision
         if self.acl_revision < revision:
             self.service.access.on_users_changed([self])
             self.acl_revision = revision
 
     @property
     def user_name(self) -> bytes:
-        """The name of its user, as in the state; empty if it has none."""
+        """The name of the client's user, as bytes; empty if the client is not logged in."""
         user = self.user  # another thread may change it meanwhile
         return b"" if user is None else encode_arg(user.name)
 
     @property
     def group(self) -> ClientGroup:
-        """The group in which TOP and the health checks count it."""
+        """The group in which TOP and the health checks count this client."""
         user = self.user  # another thread may change it meanwhile
         return ClientGroup(
             self.socket.address.rpartition(":")[0],
@@ -216,36 +240,40 @@ class Client:
 
     @property
     def is_unrestricted(self) -> bool:
-        """Whether its commands need no ACL check."""
+        """Whether the client's user may do everything, so that its commands need no ACL check."""
         user = self.user  # another thread may change it meanwhile
         return user is not None and user.is_unrestricted
 
     def may_read(self, key: bytes) -> bool:
-        """Whether the ACL lets it read this key, in any database."""
+        """Return whether FOLLOW may send this key's value to the client, in any database."""
         user = self.user  # another thread may change it meanwhile
         return user is not None and (user.is_unrestricted or user.can_follow_key(key))
 
     @property
     def is_served_by_any_node(self) -> bool:
-        """Whether this node serves it even as a secondary. Plain-text clients need the primary."""
+        """Whether this node serves the client even as a secondary.
+
+        Clients of the plain-text protocol always need the primary.
+        """
         return self.wire_protocol != "lines" and self.service.serves_as_secondary
 
     @property
     def may_be_served_by_any_node(self) -> bool:
-        """Like ``is_served_by_any_node``, but also true while a starting node does not know yet."""
+        """Whether this node serves the client even as a secondary, or can't tell that yet."""
         return self.is_served_by_any_node or (
             self.wire_protocol != "lines" and self.service.is_starting
         )
 
     @property
     def is_blocked(self) -> bool:
-        """Whether it is in a blocking command, WAIT or CLIENT PAUSE."""
+        """Whether the client waits in a blocking command or WAIT, or is held by CLIENT PAUSE."""
         return self.command_state >= PAUSED or self.blocked is not None
 
     def update_blocked_index(self) -> None:
         """Update ``Service.blocked``, which lets INFO count blocked clients without a scan.
 
-        Other clients must not wait for the memory that a blocked client has reserved.
+        A blocked client also gives up its share of the request budget, so that others don't wait
+        for it.
         """
         if self.is_blocked:
             self.service.request_budget.on_idle(self, keeps=self.command_state is PAUSED)
@@ -273,7 +301,7 @@ class Client:
 
     def reset(self) -> None:
         """Reset the client's options and login, for RESET."""
-        self.cancel_push_feeds()  # while its messages are still in the old protocol
+        self.cancel_push_feeds()  # first, while its last messages still use the old protocol
         self.name = b""
         self.protocol = 2
         self.is_readonly = False
@@ -294,11 +322,14 @@ class Client:
             )
 
     def update_output_buffer(self) -> None:
-        """Open or drop the output buffer, depending on whether pushes may come. All replies must be sent."""
+        """Open or drop the output buffer, depending on whether push messages may come.
+
+        All earlier replies must have been sent.
+        """
         tracking = self.service.feeds.tracking
         if self.output_buffer is None and not tracking.is_target(self):
             return
-        with tracking.lock:  # so that no invalidation is redirected to it meanwhile
+        with tracking.lock:  # keeps invalidations from being redirected here meanwhile
             self.receives_pushes = self.is_listening or tracking.is_target(self)
             if self.receives_pushes:
                 self.open_output_buffer()
@@ -312,16 +343,16 @@ class Client:
 
     @property
     def is_subscribed(self) -> bool:
-        """Whether it subscribes to any channel or pattern."""
+        """Whether the client subscribes to any channel or pattern."""
         return self.service.feeds.pubsub.is_subscribed(self)
 
     @property
     def is_listening(self) -> bool:
-        """Whether it receives unsolicited messages: pub/sub, MONITOR or FOLLOW."""
+        """Whether the client receives unsolicited messages, through pub/sub, MONITOR or FOLLOW."""
         return self.is_subscribed or self in self.service.feeds.monitors or self.watcher is not None
 
     def subscription_commands(self) -> list[Argv]:
-        """Return the commands that would recreate all its subscriptions."""
+        """Return the commands that would recreate all of the client's subscriptions."""
         others: list[Argv] = [[b"MONITOR"]] if self in self.service.feeds.monitors else []
         if self.replication.replica is not None:
             others.append([b"SYNC"])
@@ -353,17 +384,17 @@ class Client:
         self.output_buffer.push(message)
 
     def record_write(self, index: int) -> None:
-        """Record the log index of its latest write. 0 means that it wrote nothing."""
+        """Record the log index of the client's latest write. 0 means that it wrote nothing."""
         if index:
             self.writes.last_index, self.writes.has_lost = index, False
 
     @property
     def allows_stale_reads(self) -> bool:
-        """Whether a secondary answers it from local state, without a read barrier."""
+        """Whether a secondary may answer this client's reads without asking the primary."""
         return self.is_readonly and self.service.settings.replica_reads == "stale"
 
     def record_proposal(self, pending: PendingRequest) -> None:
-        """``record_write`` for a proposal, which may have been answered before its commit."""
+        """Record a proposed write for WAIT. It may have been acknowledged before its commit."""
         self.record_write(pending.last_index)
         if pending.ack_before_apply and pending.error is None:
             self.writes.uncommitted[pending.term] = pending.last_index
@@ -376,9 +407,9 @@ class Client:
 
     @property
     def disconnected_while_waiting(self) -> bool:
-        """Whether it disconnected while its request waited for a new primary.
+        """Whether the client disconnected while its request was waiting for a new primary.
 
-        It may have resent the request to another node, so this node must not execute it.
+        The client may have resent the request to another node, so this node must not execute it.
         """
         changes = self.service.node.internal.leader_changes
         return (
@@ -388,9 +419,9 @@ class Client:
         )
 
     def describe(self, request: Argv = ()) -> str:
-        """Return its line in CLIENT LIST. Fields about Redis' internal buffers are 0.
+        """Return the client's line in CLIENT LIST. Fields about Redis' internal buffers are 0.
 
-        ``request`` is its current command.
+        ``request`` is the client's current command.
         """
         now_s = self.service.clock.now_s()
         pubsub, queue, sock = self.service.feeds.pubsub, self.queue, self.socket
@@ -429,7 +460,8 @@ class Client:
 
 def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
     """Return a function that gives the pub/sub buffer limit while the client is subscribed."""
-    # Weak, or the client and its outbox would keep each other alive after the connection has ended.
+    # Use a weak reference. Otherwise the client and its output buffer would keep each other alive
+    # after the connection has ended.
     reference = weakref.ref(client)
 
     def limit() -> BufferLimit | None:
@@ -442,5 +474,5 @@ def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
 
 
 def local_clients(service: Service) -> Mapping[int, Client]:
-    """This node's clients by id: ``Service.clients``, which holds nothing but ``Client`` objects."""
+    """Return this node's clients by id. This is ``Service.clients``, cast to its concrete type."""
     return cast("Mapping[int, Client]", service.clients)

@@ -1,4 +1,4 @@
-"""``ClientSocket``: a client's address and connection status. Any thread."""
+"""``ClientSocket``: a client's address and connection status. Any thread may use it."""
 
 from __future__ import annotations
 
@@ -30,9 +30,11 @@ class ClientSocket:
 
     def __init__(self, sock: socket.socket, address: str, loop: EventLoop) -> None:
         self.sock = sock
-        self.address = address  # the client's, even behind a proxy that has named it
+        self.address = address  # a proxy may replace this with its own client's address
         self._peer_address = address
-        self.is_closed_on_purpose = False  # so that a proxy must not continue it at another node
+        # Whether this node closed the connection deliberately. A proxy must then not continue the
+        # connection at another node.
+        self.is_closed_on_purpose = False
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
         self._loop = loop
@@ -48,12 +50,16 @@ class ClientSocket:
 
     @property
     def origin(self) -> str:
-        """The client's address for the log, with that of the proxy which has named it."""
+        """The client's address for the log. Behind a proxy, the proxy's address is added."""
         is_named = self.address != self._peer_address
         return f"{self.address}/via/{self._peer_address}" if is_named else self.address
 
     def set_remote_client(self, address: str) -> None:
-        """Treat the client as one on another host without a certificate, whatever its proxy is."""
+        """Record the address of the real client behind a proxy.
+
+        That client counts as remote and without a certificate, even if the proxy is local or has
+        one.
+        """
         self.address, self.is_untrusted_remote = address, True
 
     @cached_property
@@ -91,7 +97,7 @@ class ClientSocket:
     # ---- Connection status ----
 
     def configure(self, timeout_s: int) -> None:
-        """Send without delay, and give up on a host that is silent for this long."""
+        """Set TCP_NODELAY, and make TCP give up on a host that is silent for ``timeout_s``."""
         if not self.is_unix_socket:
             set_option(self.sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             keepalive.keep_alive(self.sock, timeout_s)
@@ -105,9 +111,10 @@ class ClientSocket:
         self.disconnect("it does not read, and too many replies wait")
 
     def record_close(self, reason: str, *, on_purpose: bool = True) -> None:
-        """Log the first reason for which this node ends the connection. It must be a fixed text.
+        """Log why this node closes the connection. Only the first reason is logged.
 
-        Unless that is ``on_purpose``, a proxy continues the connection at another node.
+        ``reason`` must be a fixed text, because the log's rate limit is per text. If ``on_purpose``
+        is False, a proxy may continue the connection at another node.
         """
         self.is_closed_on_purpose |= on_purpose
         if not self._has_logged_close:
@@ -131,7 +138,10 @@ class ClientSocket:
         return is_closed_by_peer(self.sock)
 
     def start_probing(self, timeout_s: int) -> None:
-        """Notice within seconds if the client's host vanishes. It stays on: a worker blocks again."""
+        """Send frequent TCP keepalives, to notice within seconds if the client's host vanishes.
+
+        Probing stays on after the blocking command, because a queue worker will soon block again.
+        """
         if not self._is_probed:
             self._is_probed = True
             keepalive.probe_often(self.sock, timeout_s)
@@ -142,13 +152,14 @@ class ClientSocket:
             keepalive.probe_seldom(self.sock, timeout_s)
 
     def is_silent(self) -> bool:
-        """Whether the client's host has stopped answering, for now or for good."""
+        """Return whether the client's host has stopped answering TCP probes. It may come back."""
         return keepalive.is_silent(self.sock)
 
     def watch_disconnect(self, call: Callable[[], None]) -> None:
-        """Have the event loop call ``call`` once no more input will arrive, until ``unwatch_disconnect``.
+        """Have the event loop call ``call`` when the client hangs up.
 
-        Nothing else may register the socket meanwhile.
+        ``unwatch_disconnect`` cancels this. Until then, nothing else may register the socket with
+        the event loop.
         """
 
         def on_hangup() -> None:

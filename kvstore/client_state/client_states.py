@@ -1,7 +1,8 @@
 """The states of a ``Client``, and all their transitions.
 
-A client has two: how far its connection has got towards its end, and what its current command may
-do. Which thread has its requests is the connection's state (``kvstore/connections/connection_states.py``).
+A client has two states. ``ClientState`` says how close its connection is to closing, and
+``CommandState`` says where its current command runs. A third state, which says which thread handles
+its requests, belongs to the connection (``kvstore/connections/connection_states.py``).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 
 
 class ClientState(IntEnum):
-    """How far the connection has got towards its end. It never goes back."""
+    """How close the connection is to closing. The state only moves forward."""
 
     OPEN = auto()
     DRAINING = auto()  # the node has stopped reading, and answers what it has received
@@ -22,21 +23,22 @@ class ClientState(IntEnum):
 class CommandState(IntEnum):
     """Where the client's current command runs, or what it waits for."""
 
-    ON_THREAD = auto()  # it may block; also the state between commands
-    ON_LOOP = auto()  # it raises WouldBlockError instead
-    IN_EXEC = auto()  # it was queued by MULTI, so nothing holds it up any more
+    ON_THREAD = auto()  # on the client's thread, where it may block; also between commands
+    ON_LOOP = auto()  # on the event loop, where it raises WouldBlockError rather than block
+    IN_EXEC = auto()  # inside EXEC, where it neither blocks nor is paused
     # In the remaining states, the client counts as blocked.
-    PAUSED = auto()  # by CLIENT PAUSE
+    PAUSED = auto()  # held by CLIENT PAUSE
     IN_WAIT = auto()  # WAIT or WAITAOF
-    WAIT_TIMED_OUT = auto()  # by CLIENT UNBLOCK TIMEOUT, which its thread has yet to notice
-    WAIT_FAILED = auto()  # the same by CLIENT UNBLOCK ERROR
+    WAIT_TIMED_OUT = auto()  # CLIENT UNBLOCK TIMEOUT ended the WAIT; its thread has yet to notice
+    WAIT_FAILED = auto()  # CLIENT UNBLOCK ERROR ended the WAIT; its thread has yet to notice
 
 
-# Enum attribute access is five times slower in Python 3.11, and each request reads these.
+# Each request reads these, and in Python 3.11 a global is five times as fast as an enum attribute.
 OPEN, DRAINING, CLOSING = ClientState
 ON_THREAD, ON_LOOP, IN_EXEC, PAUSED, IN_WAIT, WAIT_TIMED_OUT, WAIT_FAILED = CommandState
 
-# For each event, the next state. In any other state the event has no effect.
+# For each event, a map from the current state to the next one. In a state that is not listed, the
+# event has no effect.
 TRANSITIONS: Final[Mapping[str, Mapping[CommandState, CommandState]]] = {
     "run_on_loop": {ON_THREAD: ON_LOOP},
     "run_queue": {ON_THREAD: IN_EXEC},

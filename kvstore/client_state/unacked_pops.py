@@ -1,4 +1,8 @@
-"""Tracks a client's blocking pops until they have reached it, and requeues those that never do."""
+"""Tracks the elements that a client has popped with blocking commands, until they reach it.
+
+An element that never arrives is requeued. A client with a batch session acknowledges its element
+with ONCE ACK. For an ordinary (*plain*) Redis client, the node infers the arrival from TCP.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,9 @@ from kvstore.protocol.timeouts import POP_TIMEOUT_S
 from kvstore.state.unacked_pops import batch_of_delivery
 from kvstore.system.keepalive import HOST_GONE, TransitWatch
 
-COUNTED_BYTES_MIN: Final = 16 * 1024  # a shorter element takes less than its connection
+# Only elements of this size count toward --max-memory. A smaller one uses less memory than its
+# connection.
+COUNTED_BYTES_MIN: Final = 16 * 1024
 
 
 class UnackedPops:
@@ -36,21 +42,26 @@ class UnackedPops:
         pop_acks: PopAcks,
         held_bytes: dict[object, int],
     ) -> None:
-        """``sent_bytes`` returns the size of all the client's output so far.
+        """Start with no pops.
 
-        ``held_bytes`` gets the size of the element that this keeps, for ``--max-memory``.
+        ``sent_bytes`` returns the total size of the client's output so far. In ``held_bytes``, this
+        object enters the size of the element that it holds on to, which counts toward
+        ``--max-memory``.
         """
         self._sent_bytes = sent_bytes
         self._held_bytes = held_bytes
         self._socket = client_socket
         self._pop_acks = pop_acks
-        self._unacked: list[tuple[Delivery, int]] = []  # with ``sent_bytes`` after each reply
+        # The pops of an ordinary Redis client, each with the value of ``sent_bytes`` after its
+        # reply.
+        self._unacked: list[tuple[Delivery, int]] = []
         # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
         self._awaiting_ack: Delivery | None = None
-        # That pop, with ``sent_bytes`` after its reply, and its timeout. Thread server-cron reads it.
+        # The latest pop of a batch session, the value of ``sent_bytes`` after its reply, and its
+        # timer. The thread server-cron reads this.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
         self._transit_watch = TransitWatch()  # owned by thread server-cron
-        self._was_in_transit = False  # when that thread last looked
+        self._was_in_transit = False  # whether a pop was in transit at server-cron's last check
 
     def __len__(self) -> int:
         return len(self._unacked)
@@ -63,7 +74,10 @@ class UnackedPops:
         return True
 
     def is_in_doubt(self, delivery: Delivery) -> bool:
-        """Whether this node has hung for so long that ``confirm`` must precede the element's reply."""
+        """Return whether this node has stalled for so long that the element may have been requeued.
+
+        If so, ``confirm`` must be called before the element is sent.
+        """
         return not delivery.is_acked_by_client and self._pop_acks.may_be_requeued(
             delivery.checked_s
         )
@@ -74,7 +88,7 @@ class UnackedPops:
             raise ConnectionAbortedError("its popped element was requeued while this node hung")
 
     def on_sent(self, delivery: Delivery) -> None:
-        """Record that the kernel has taken all of the element's reply."""
+        """Record that the whole reply with this element was written to the socket."""
         end_bytes = self._sent_bytes()
         if delivery.is_acked_by_client:
             self._latest = delivery, end_bytes, self._pop_acks.start_timer()
@@ -88,17 +102,18 @@ class UnackedPops:
 
     @property
     def needs_check(self) -> bool:
-        """Whether a sent element may leave work for ``requeue_if_overdue`` or ``disconnect_if_gone``."""
+        """Whether the cron must still call ``requeue_if_overdue`` or ``disconnect_if_gone``."""
         if (latest := self._latest) is not None and self._is_outstanding(latest[0]):
             return True
-        # After an arrival, one more check has to restore the socket's usual timeout.
+        # After an element has arrived, one more check is needed to restore the socket's usual
+        # timeout.
         return self._was_in_transit or any(not each.is_settled for each, _ in self._unacked[-1:])
 
     def _is_outstanding(self, delivery: Delivery) -> bool:
         return not delivery.is_settled and self._pop_acks.is_pending(delivery)
 
     def requeue_if_overdue(self, now_s: float) -> None:
-        """Give up on a batch session that does not acknowledge its element. Called periodically."""
+        """Requeue the element if its ONCE ACK is overdue. Called periodically."""
         if (latest := self._latest) is None:
             return
         delivery, end_bytes, timer = latest
@@ -106,19 +121,24 @@ class UnackedPops:
             return
         left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
         if timer.is_overdue(left_bytes, now_s):
-            self._pop_acks.requeue(delivery)  # a late ONCE ACK gets 0, so the connection can stay
+            # The connection can stay open, because a late ONCE ACK gets the reply 0.
+            self._pop_acks.requeue(delivery)
 
     def disconnect_if_gone(self, unsent: Delivery | None, timeout_s: int) -> None:
-        """Give up on a plain client whose element waits for a dead host. Called periodically.
+        """Disconnect an ordinary Redis client if its element is in transit and its host is dead.
 
-        ``unsent`` is the element in the reply that is being sent.
+        ``unsent`` is the element in the reply that is being sent, if any. Called periodically.
         """
         is_in_transit = self._was_in_transit = self._is_plain_pop_in_transit(unsent)
         if self._transit_watch.check(self._socket.sock, timeout_s, is_in_transit=is_in_transit):
             self._socket.disconnect(HOST_GONE, on_purpose=False)
 
     def stall_limit_s(self, unsent: Delivery | None, usual_s: float) -> float:
-        """How long the client may take none of the next replies, which have the element ``unsent``."""
+        """Return how long to wait for a client that does not read the replies being sent to it.
+
+        ``unsent`` is the popped element in those replies, if any. ``usual_s`` is the limit without
+        a pop.
+        """
         if self._is_plain_pop_in_transit(unsent):
             return math.inf  # ``disconnect_if_gone`` ends the wait
         return usual_s if unsent is None else POP_TIMEOUT_S
@@ -133,7 +153,7 @@ class UnackedPops:
 
     @property
     def has_reply_in_transit(self) -> bool:
-        """Whether the latest element has yet to reach the client, so ``on_disconnect`` may block."""
+        """Whether the latest element is still in transit. If so, ``on_disconnect`` may block."""
         return any(
             not (each.is_settled or self._has_arrived(end)) for each, end in self._unacked[-1:]
         )
@@ -146,7 +166,10 @@ class UnackedPops:
             self._held_bytes.pop(self, None)
 
     def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
-        """Requeue the element of this ONCE ACK if the client has left. Returns whether it did."""
+        """Requeue the element that this ONCE ACK acknowledges, if the client has disconnected.
+
+        Such a client will never get the reply to its ACK. Returns whether the element is requeued.
+        """
         delivery = self._awaiting_ack
         if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):
             return False
@@ -158,7 +181,7 @@ class UnackedPops:
         return True
 
     def ack_all(self) -> None:
-        """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
+        """Acknowledge all pops. A new request shows that the client has read the earlier replies."""
         if self._unacked:
             for delivery, _ in self._unacked:
                 self._pop_acks.ack(delivery)
@@ -167,8 +190,9 @@ class UnackedPops:
     def on_disconnect(self, *, was_reset: bool, output_buffer: OutputBuffer | None = None) -> None:
         """Requeue the pops that the client has certainly not read, and acknowledge the rest.
 
-        ``was_reset`` says that a call on the socket has raised ConnectionResetError.
-        A push in ``output_buffer`` may get that error instead, even while this waits.
+        ``was_reset`` says that a call on the socket has raised ConnectionResetError. Only one call
+        gets that error, and it may be a push through ``output_buffer``, even while this method
+        waits. So the buffer is asked too.
         """
         self._stop_awaiting_ack()
         sock, sent_bytes = self._socket.sock, self._sent_bytes()
@@ -180,7 +204,7 @@ class UnackedPops:
             if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):
                 break
             self._pop_acks.ack(delivery)
-        for delivery, _ in self._unacked:  # the first lost reply, and all behind it
+        for delivery, _ in self._unacked:  # requeue the first lost reply and all later ones
             if not delivery.is_settled:
                 reset_on_close(sock)
                 self._pop_acks.requeue(delivery)
