@@ -1,1 +1,1 @@
-"""Parts of messages to people."""
+"""Building blocks for user-facing messages: links to the manual, units and progress reports."""

@@ -1,7 +1,8 @@
-"""What messages tell users to type or to read, and the layout of ``--help``.
+"""The command names and manual links that messages use, and the layout of ``--help``.
 
-In a clone, programs and pages are named as its files. An installed copy names its commands, and
-``kv-cluster manual``. ``tests/test_manual.py`` checks that every page and section is there.
+In a source checkout, messages name the files, such as ``python cluster_manager.py`` and
+``docs/SECURITY.md``. An installed copy names its commands instead, such as ``kv-cluster manual
+security``. ``tests/test_manual.py`` checks that every linked page and section exists.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ _ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(_
 _INSTALLED_MANUAL: Final = os.path.join(_ROOT, "kvstore", "manual")
 # The directory with README.md and docs/.
 MANUAL_ROOT: Final = _INSTALLED_MANUAL if os.path.isdir(_INSTALLED_MANUAL) else _ROOT
-# After `pip install -e .`, the installed commands run from the clone too.
+# Check the program's name too, because after `pip install -e .` the installed commands also run
+# from the checkout.
 _RUNS_FROM_CLONE: Final = os.path.exists(os.path.join(_ROOT, "docs/QUICKSTART.md")) and (
     os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
 )
@@ -35,12 +37,12 @@ def _link(page: str, section: str = "") -> str:
 
 
 def troubleshooting(section: str) -> str:
-    """Where to read a section that a node has named."""
+    """Return a link to this section of the troubleshooting guide."""
     return _link("TROUBLESHOOTING", section)
 
 
-# Sections of TROUBLESHOOTING, which problems and causes of slowness name. The manager recognizes the
-# first two in the ``trouble`` of nodes before 0.9.0.
+# The sections of TROUBLESHOOTING that health problems and slowness reports refer to. Don't rename
+# the first two: the manager looks for these titles in the ``trouble`` text of nodes before 0.9.0.
 STRANDED_SECTION: Final = "Two of three are not enough"
 SPLIT_BRAIN_SECTION: Final = "Split brain: two clusters"
 DEAD_NODE_SECTION: Final = "A node is dead"
@@ -89,7 +91,10 @@ _uses_action_flag = False  # set by the main thread of kv-cluster, before it sta
 
 @contextmanager
 def action_flag_spelling(is_used: bool) -> Iterator[None]:
-    """Let hints say ``--action ACTION`` if the user has typed that: scripts may read them."""
+    """Make hints use the spelling ``--action ACTION`` within this context, if ``is_used``.
+
+    The caller sets this if the user typed that spelling, because scripts may parse the hints.
+    """
     global _uses_action_flag
     _uses_action_flag = is_used
     try:
@@ -99,7 +104,10 @@ def action_flag_spelling(is_used: bool) -> Iterator[None]:
 
 
 def cluster_command(name: str, operand: str = "", operand_flag: str = "") -> str:
-    """A subcommand of kv-cluster for a hint. After ``--action``, ``operand_flag`` precedes the operand."""
+    """Return the kv-cluster command line to show in a hint.
+
+    In the ``--action`` spelling, the operand is preceded by ``operand_flag``.
+    """
     parts = ("--action", name, operand_flag) if _uses_action_flag else (CLUSTER, name)
     return " ".join(filter(None, (*parts, operand)))
 
@@ -110,7 +118,10 @@ def error_prefix() -> str:
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Puts each option's help below it, and in a clone names its files in place of the installed commands."""
+    """Puts each option's help below the option.
+
+    In a source checkout, it also replaces the installed commands' names by the scripts' names.
+    """
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=6)
@@ -121,5 +132,5 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
         return text.replace("kv-store-server", SERVER)
 
     def _split_lines(self, text: str, width: int) -> list[str]:
-        # No flag is broken at a hyphen: it could not be found any more.
+        # Don't break lines at hyphens, or a search for a flag's name would miss it.
         return textwrap.wrap(" ".join(text.split()), width, break_on_hyphens=False)

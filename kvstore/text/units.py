@@ -1,4 +1,4 @@
-"""Durations and sizes as people read them. ``kvstore/http/page/common.js`` does the same."""
+"""Formats durations and sizes for people. ``kvstore/http/page/common.js`` uses the same formats."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def format_bytes(count: float) -> str:
 
 
 def parse_size(text: str) -> int:
-    """A size in bytes, written as ``67108864``, ``64MiB``, ``64mb`` or ``64m``. Every unit is binary."""
+    """Parse a size such as ``67108864``, ``64MiB``, ``64mb`` or ``64m``. Units are powers of 1024."""
     match = re.fullmatch(r"([0-9]{1,18}) ?(?:([kmgt])(?:i?b)?|b)?", text.strip(), re.IGNORECASE)
     if match is None:
         raise ValueError("expected a size such as 67108864, 64MiB or 1gb")
