@@ -1,7 +1,8 @@
 """Low-priority child processes for long work on a saved state.
 
-Such work would compete with clients for the interpreter lock, and the memory that it frees would
-stay with the node. A child runs a module of this package, and exits soon after its node.
+Inside the node, such work would compete with clients for the interpreter lock, and the memory that
+it frees would stay with the node's process. A child runs a module of this package, and exits soon
+after its node does.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-# Beside a busy process, this leaves a child a quarter of the core: the least share of background work.
+# With this nice value, a child gets a quarter of a core that it shares with a busy process. That is
+# the minimum share for background work.
 _NICENESS: Final = 5
 _PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
 _PR_SET_DUMPABLE: Final = 4
@@ -36,7 +38,8 @@ def start_module(
     return subprocess.Popen(
         [sys.executable, "-m", module, *args],
         cwd=_ROOT,
-        env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
+        # With PYTHONSAFEPATH set, Python would not look for the module in the working directory.
+        env={**os.environ, "PYTHONSAFEPATH": ""},
         stdin=stdin,
         stdout=stdout,
         stderr=stderr,
@@ -51,7 +54,8 @@ def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
         if os.getppid() != node_pid:
             sys.exit("the node has exited")
 
-    check_parent()  # before it creates files in the directory of a node that may have restarted
+    # Check now, before this child creates files in the directory of a node that may have restarted.
+    check_parent()
     if not is_urgent:
         _lower_priority()
     signal.signal(signal.SIGALRM, check_parent)
@@ -59,27 +63,30 @@ def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
     try:
         yield
     finally:
-        # During interpreter shutdown, the signal would kill the process.
+        # Stop the timer, because its signal would kill the process during interpreter shutdown.
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def _lower_priority() -> None:
-    """Lower this process' priority against all others, also those of other sessions.
+    """Lower this process's priority relative to all others, including those of other sessions.
 
-    With autogroups (sched(7)), Linux gives each session an equal share, and a nice value counts only
-    within one. Each node of ``kv-cluster`` has its own session, so this process needs one too.
+    With autogroups (sched(7)), Linux gives each session an equal share of the processor, and a nice
+    value counts only within a session. Each node of ``kv-cluster`` has its own session. So this
+    process starts a session too, and lowers the priority of that session.
     """
     _renice_from_helper()
     if os.access(_AUTOGROUP, os.W_OK):
-        with suppress(OSError):  # it takes one write in 0.1 s from unprivileged processes
-            os.setsid()  # first, or the node's autogroup would be lowered
+        # Linux allows unprivileged processes only one such write every 0.1 s, so this may fail.
+        with suppress(OSError):
+            os.setsid()  # otherwise the write would lower the node's own autogroup
             _AUTOGROUP.write_text(str(_NICENESS), encoding="ascii")
 
 
 def _renice_from_helper() -> None:
-    """Raise this process' nice value, if it may. It must have only one thread.
+    """Raise this process's nice value, if that is permitted. The process must have only one thread.
 
-    A helper process makes the call, because the filter of Debian's unit for Redis kills the caller.
+    A forked helper makes the system call, because the seccomp filter in Debian's systemd unit for
+    Redis kills any process that makes it.
     """
     with suppress(OSError):
         pid, niceness = os.getpid(), os.getpriority(os.PRIO_PROCESS, 0) + _NICENESS
@@ -87,7 +94,7 @@ def _renice_from_helper() -> None:
             os.waitpid(helper_pid, 0)
             return
         try:
-            with suppress(AttributeError):  # only Linux has it
+            with suppress(AttributeError):  # only Linux has prctl
                 ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)  # no core dump
             os.setpriority(os.PRIO_PROCESS, pid, niceness)
         finally:

@@ -2,9 +2,10 @@
 
 The supervisor is this file, run as a script. It needs only the standard library.
 
-Rule 1: the program has a process group of its own, which is killed when the program exits, when its
-time is up, and when the node is gone. The supervisor sees that by the end of its stdin, so also
-after ``kill -9``, and a node that stops has nothing to wait for.
+Rule 1: the program has its own process group, which is killed when the program exits, when its time
+is up, and when the node is gone. The supervisor notices that the node is gone when its stdin
+closes. That works even after ``kill -9``, so a node that stops need not wait for the program.
+
 Rule 2: the program does not inherit the node's blocked signals, open files or terminal.
 """
 
@@ -21,15 +22,16 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 TAIL_BYTES: Final = 2000
-GRACE_S: Final = 2.0  # from SIGTERM to SIGKILL, to abort an upload cleanly
+GRACE_S: Final = 2.0  # the time from SIGTERM to SIGKILL, to abort an upload cleanly
 _POLL_S: Final = 0.05
-_PIPE_BYTES_MAX: Final = 1 << 20  # on Linux, so that one read empties a pipe
+_PIPE_BYTES_MAX: Final = 1 << 20  # Linux's largest pipe, so that one read empties it
 
 
 class Outcome(NamedTuple):
     """How a program has ended."""
 
-    failure: str  # such as "exited with status 1"; "" on success. Never quotes arguments or output
+    # A text such as "exited with status 1", or "" on success. It never quotes arguments or output.
+    failure: str
     output: str = ""  # the last TAIL_BYTES of stdout and stderr
 
 
@@ -63,7 +65,7 @@ def _supervise(argv: Sequence[str], timeout_s: float) -> Outcome:
         return Outcome(f"could not be started: {error.strerror}")
     tail, status, deadline_s = b"", None, time.monotonic() + timeout_s
     while status is None and time.monotonic() < deadline_s:
-        status = child.poll()  # before the read, which then gets the last output
+        status = child.poll()  # poll first, so that the read below gets the last output
         ready, _, _ = select.select([sys.stdin, output], [], [], _POLL_S)
         if output in ready:
             tail = (tail + os.read(output, _PIPE_BYTES_MAX))[-TAIL_BYTES:]
@@ -74,7 +76,7 @@ def _supervise(argv: Sequence[str], timeout_s: float) -> Outcome:
 
 
 def _kill_group(child: subprocess.Popen[bytes]) -> None:
-    # An empty group is an error: ESRCH, or EPERM on macOS.
+    # Signaling a group that has no processes left fails with ESRCH, or with EPERM on macOS.
     with suppress(OSError, subprocess.TimeoutExpired):
         os.killpg(child.pid, signal.SIGTERM)
         child.wait(GRACE_S)
@@ -91,7 +93,7 @@ def _failure_text(status: int | None, timeout_s: float) -> str:
 
 
 def main() -> None:
-    """Supervise the program in the arguments, and write its ``Outcome`` to stdout: failure, output."""
+    """Supervise the program in the arguments, and print its failure text and then its output."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     outcome = _supervise(sys.argv[2:], float(sys.argv[1]))
     with suppress(BrokenPipeError):  # the node is gone

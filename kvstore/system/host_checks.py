@@ -29,10 +29,11 @@ log = logging.getLogger(__name__)
 # The manager's record of a cluster, beside the directories of its nodes.
 RECORD_NAME: Final = "cluster.json"
 ORDINARY_USERS_FROM: Final = 1000  # users with lower ids are the system's
-# The share of a small disk that one node may plan for. Several nodes may share the disk, and each
-# keeps its latest data in its log, in its state, and briefly in a temporary file.
+# The shares of a small disk that one node's log, and one request, may take. They are low because
+# several nodes may share the disk, and each keeps its latest data in its log, in its state, and
+# briefly in a temporary file.
 LOG_SHARE_MAX: Final = 1 / 64
-WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # it keeps nothing else
+WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # a witness stores nothing but its log
 REQUEST_SHARE_MAX: Final = 1 / 16
 
 
@@ -41,7 +42,8 @@ def port_owner(port: int) -> str:
     if found := _process_listening_on(port):
         return describe_process(*found)
     hidden = "a process that this user may not see" if find_spec("psutil") else "another process"
-    return f"{hidden}, or an outgoing connection"  # systems take the ports from 32768 on for these
+    # Systems use the ports from 32768 on as source ports for outgoing connections.
+    return f"{hidden}, or an outgoing connection"
 
 
 def data_dir_of_port_owner(port: int) -> Path | None:
@@ -55,12 +57,12 @@ def data_dir_of_port_owner(port: int) -> Path | None:
 
 
 def is_being_restored(data_dir: Path) -> bool:
-    """Whether the manager restores the cluster of this directory, or was killed while it did."""
+    """Return whether the manager is restoring this directory's cluster, or was killed doing so."""
     return bool(_manager_record(data_dir).get("aside"))
 
 
 def recorded_ports(data_dir: Path) -> list[int]:
-    """Where the manager has nodes on this host whose data is beside this directory."""
+    """Return the ports of the nodes that the manager has recorded next to this data directory."""
     nodes = _manager_record(data_dir).get("nodes")
     rows = nodes.values() if isinstance(nodes, dict) else ()
     return [
@@ -104,7 +106,10 @@ def foreign_files_hint(directory: Path) -> str:
 
 
 def _owner_of_new_files(directory: Path) -> int | None:
-    """The uid that new files get (fixed in a VM's shared folder); None if not writable."""
+    """Return the uid that new files in this directory get, or None if it is not writable.
+
+    In a VM's shared folder, that uid is fixed and need not be this process's.
+    """
     with suppress(OSError), TemporaryFile(dir=directory) as file:
         return os.fstat(file.fileno()).st_uid
     return None
@@ -122,7 +127,8 @@ def _process_listening_on(port: int) -> tuple[int, Sequence[str], str] | None:
         import psutil  # the server also runs without it
     except ImportError:
         return None
-    # macOS shows connections to root only. psutil raises the others if /proc is missing or short.
+    # macOS shows connections only to root. psutil raises OSError or RuntimeError if /proc is
+    # missing or incomplete.
     with suppress(psutil.Error, OSError, RuntimeError):
         for connection in psutil.net_connections(kind="tcp"):
             listens = connection.status == psutil.CONN_LISTEN
@@ -156,8 +162,9 @@ def describe_process(pid: int, command: Sequence[str], directory: str) -> str:
 def open_standard_streams() -> None:
     """Open /dev/null for each standard stream that is closed, as after ``2>&-`` in a shell.
 
-    Otherwise the next file that is opened gets the stream's number, and text for the terminal ends
-    up in it. And Python has None for the stream, so that every use of it fails.
+    Otherwise the next file that is opened would get the stream's descriptor, and text for the
+    terminal would end up in that file. Python also sets a closed stream to None, so every use of it
+    would fail.
     """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
@@ -169,9 +176,10 @@ def open_standard_streams() -> None:
 
 
 def logout_data_loss_warning(uid: int, root: Path = Path("/")) -> str:
-    """What a logout of this user would do to ``--in-memory``; empty if it does no harm.
+    """Return a warning if this user's logout would delete the data of ``--in-memory``; else "".
 
-    systemd-logind then deletes what ordinary users have in /dev/shm, unless they may linger.
+    At a logout, systemd-logind deletes an ordinary user's files in /dev/shm, unless lingering is
+    enabled for that user.
     """
     if uid < ORDINARY_USERS_FROM or not (root / "run/systemd/seats").exists():
         return ""
@@ -234,7 +242,8 @@ def _clamp_clients_to_fd_limit(settings: Settings) -> Settings:
 def _clamp_limits_to_disk_size(settings: Settings) -> Settings:
     """Lower --max-log and --max-request-bytes if the disk is too small for them.
 
-    Otherwise the log alone could fill it, and a single request could fill what is kept in reserve.
+    Otherwise the log alone could fill the disk, and a single request could use up its reserved
+    space.
     """
     total_bytes = bytes_total(settings.data_dir)
     log_share = WITNESS_LOG_SHARE_MAX if settings.witness else LOG_SHARE_MAX

@@ -1,17 +1,22 @@
-"""Whether a client is still there, by what TCP knows. A node and ``kv-proxy`` have the same rules.
+"""Uses TCP's state to tell whether a client is still there, for a node and for ``kv-proxy``.
 
-Rule 1: as with Redis, a client is gone when it closes, or when its host answers nothing for twice
-``tcp-keepalive``; with data on its way, for as long as the kernel retransmits. A host that answers
-is never gone, however slowly its program reads.
-Rule 2: the host of a blocked client is probed each second. While it is *silent* it gets no job, but
-it keeps its connection: its machine may only be paused.
-Rule 3: a job that is on its way to a plain client returns only when that client is gone: its host has
-been silent for twice ``tcp-keepalive``. Taking it back takes a reset, which a silent host misses, so
-an earlier one would leave a worker that is only cut off waiting for ever.
+A *job* here is an element that a client has popped with a blocking command.
 
-A machine that reboots closes no connection, and neither does a NAT that forgets one. The next packet
-is answered with a reset, which does not tell whether that packet was read. So it has to be a probe,
-and not a job.
+Rule 1: as with Redis, a client is gone when it closes its connection, or when its host answers
+nothing for twice ``tcp-keepalive``. While data is in transit, the client is gone only when the
+kernel stops retransmitting. A client whose host answers is never gone, however slowly it reads.
+
+Rule 2: the host of a blocked client is probed each second. While the host is *silent*, the client
+gets no job. It keeps its connection, because its machine may only be paused.
+
+Rule 3: a job in transit to an ordinary Redis client is requeued only when the client's host has
+been silent for twice ``tcp-keepalive``. To requeue the job, the node must reset the connection, and
+a silent host misses the reset. After an earlier reset, a worker that was only briefly cut off would
+wait forever.
+
+The probes of rule 2 are needed because a machine that reboots does not close its connections, and
+neither does a NAT that forgets one. The next packet gets a reset, which does not tell whether the
+packet was read. So that packet should be a probe, and not a job.
 """
 
 from __future__ import annotations
@@ -23,24 +28,25 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvstore.protocol.timeouts import KEEPALIVE_S as KEEPALIVE_S  # released here
+from kvstore.protocol.timeouts import KEEPALIVE_S as KEEPALIVE_S  # re-exported for compatibility
 
-PROBE_INTERVAL_S: Final = 1  # the least that the kernel takes
-SILENT_PROBES_MIN: Final = 2  # the answer to one may be on its way
-PROMPT_S: Final = 0.1  # a client that closes sooner after its request has not timed out
+PROBE_INTERVAL_S: Final = 1  # the shortest interval that the kernel allows
+SILENT_PROBES_MIN: Final = 2  # one is not enough, because its answer may be on its way
+# A client that closes sooner than this after its request has not timed out.
+PROMPT_S: Final = 0.1
 HOST_GONE: Final = "its host has answered nothing for twice tcp-keepalive"
-_USER_TIMEOUT_S_MAX: Final = (2**31 - 1) // 1000  # the most that the kernel takes: 24 days
-_PROBES_MAX: Final = 120  # Linux takes 127 at most
+_USER_TIMEOUT_S_MAX: Final = (2**31 - 1) // 1000  # the kernel's maximum: 24 days
+_PROBES_MAX: Final = 120  # Linux allows at most 127
 _KEEP_IDLE: Final = getattr(socket, "TCP_KEEPIDLE", 0x10)  # macOS calls it TCP_KEEPALIVE
 _TCP_INFO: Final = struct.Struct("=BxBB40xI4xII")  # see tcp_info in linux/tcp.h
-_CLOSE, _CLOSE_WAIT = 7, 8  # the states after a reset, and after a FIN
+_CLOSE, _CLOSE_WAIT = 7, 8  # the TCP states after a reset, and after a FIN
 
 
 class TransitWatch:
-    """Applies rule 3 to one connection.
+    """Detects that a client's host has died while a popped element is in transit to it.
 
-    TCP_USER_TIMEOUT can't do that, because it also runs while a host answers that its program has
-    not read yet. So that option is suspended for as long as a job is on its way.
+    TCP_USER_TIMEOUT can't do this, because it also expires while the host is alive but its program
+    does not read. So that option is suspended while an element is in transit.
     """
 
     __slots__ = ("has_suspended",)
@@ -49,7 +55,7 @@ class TransitWatch:
         self.has_suspended = False
 
     def check(self, sock: socket.socket, timeout_s: int, *, is_in_transit: bool) -> bool:
-        """Return whether a job is on its way to a client that is gone. Call this periodically."""
+        """Return whether a popped element is in transit to a dead host. Call this periodically."""
         if not is_in_transit:
             if self.has_suspended and _user_timeout_s(sock) == _USER_TIMEOUT_S_MAX:
                 _set_user_timeout(sock, timeout_s)
@@ -63,18 +69,22 @@ class TransitWatch:
 
 
 class _TcpInfo(NamedTuple):
-    """What Linux tells of a connection. The times are since the last packet of that kind."""
+    """Fields of Linux's TCP_INFO. Each time is the age of the last packet of that kind."""
 
     state: int = 0
     retransmissions: int = 0
     probes: int = 0
     sent_ms: int = 0
     data_ms: int = 0
-    acknowledgment_ms: int = 0  # a FIN has one too
+    acknowledgment_ms: int = 0  # the last ACK received; a FIN counts too
 
 
 def _read_tcp_info(sock: socket.socket) -> _TcpInfo:
-    """All zeros for a Unix socket, on other systems, and if the answer is short, as QEMU's is."""
+    """Read the socket's TCP_INFO.
+
+    Returns all zeros for a Unix socket, on systems other than Linux, and if the result is too
+    short, as it is under QEMU.
+    """
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         with suppress(OSError, struct.error):
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
@@ -83,13 +93,13 @@ def _read_tcp_info(sock: socket.socket) -> _TcpInfo:
 
 
 def keep_alive(sock: socket.socket, timeout_s: int) -> None:
-    """End an idle connection once the other host has answered nothing for this long (rule 1)."""
+    """Make the kernel end an idle connection once the peer has not answered for ``timeout_s``."""
     _set_probes(sock, max(1, timeout_s // 2), max(1, timeout_s // 6), 3)
 
 
 def probe_often(sock: socket.socket, timeout_s: int) -> None:
-    """Like ``keep_alive``, but probe each second while the connection is idle (rule 2)."""
-    if _set_user_timeout(sock, timeout_s):  # which replaces the count of probes
+    """Probe an idle connection each second, and end it after ``timeout_s`` without an answer."""
+    if _set_user_timeout(sock, timeout_s):  # this option overrides the count of probes
         _set_probes(sock, PROBE_INTERVAL_S, PROBE_INTERVAL_S, _PROBES_MAX)
     else:
         interval_s = math.ceil(timeout_s / _PROBES_MAX)
@@ -97,13 +107,16 @@ def probe_often(sock: socket.socket, timeout_s: int) -> None:
 
 
 def probe_seldom(sock: socket.socket, timeout_s: int) -> None:
-    """Undo ``probe_often`` for a subscriber: to TCP_USER_TIMEOUT, a slow reader is silent too."""
+    """Undo ``probe_often``, for a client that has become a subscriber.
+
+    TCP_USER_TIMEOUT would disconnect a subscriber that merely reads slowly.
+    """
     _set_user_timeout(sock, 0)
     keep_alive(sock, timeout_s)
 
 
 def _set_user_timeout(sock: socket.socket, timeout_s: int) -> bool:
-    """Returns whether the kernel has taken the option."""
+    """Set TCP_USER_TIMEOUT, and return whether the kernel accepted it."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * timeout_s)
@@ -112,7 +125,7 @@ def _set_user_timeout(sock: socket.socket, timeout_s: int) -> bool:
 
 
 def _user_timeout_s(sock: socket.socket) -> int:
-    """0 if the socket has none."""
+    """Return the socket's TCP_USER_TIMEOUT in seconds, or 0 if it has none."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         with suppress(OSError):
             return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) // 1000
@@ -120,7 +133,8 @@ def _user_timeout_s(sock: socket.socket) -> int:
 
 
 def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
-    # After a refusal the rest is left out: a short interval with the default count would end too soon.
+    # Stop at the first option that the kernel refuses. A short interval with the default count
+    # would end the connection too soon.
     with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
@@ -129,16 +143,17 @@ def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -
 
 
 def unanswered_count(sock: socket.socket) -> int:
-    """The probes and retransmissions since the other host last answered. A reset is no answer.
+    """Return the number of probes and retransmissions since the peer last answered.
 
-    It is known also after the connection has ended, but only on Linux: elsewhere it is 0.
+    A reset does not count as an answer. This also works after the connection has ended. On systems
+    other than Linux, the result is 0.
     """
     info = _read_tcp_info(sock)
     return info.retransmissions + info.probes
 
 
 def is_silent(sock: socket.socket) -> bool:
-    """Whether a host that is probed often has stopped answering, for now or for good."""
+    """Return whether a host that is probed each second has stopped answering. It may come back."""
     info = _read_tcp_info(sock)
     # Linux counts probes in one byte, which wraps around.
     may_have_wrapped = min(info.acknowledgment_ms, info.data_ms) > 250 * 1000 * PROBE_INTERVAL_S
@@ -148,7 +163,10 @@ def is_silent(sock: socket.socket) -> bool:
 
 
 def _is_probed_often(sock: socket.socket) -> bool:
-    """False if the kernel has refused the probes. Then a healthy host sends nothing either."""
+    """Return whether the socket really probes each second.
+
+    The kernel may have refused the options. Without probes, a healthy host sends nothing either.
+    """
     try:
         is_on = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
         return is_on and sock.getsockopt(socket.IPPROTO_TCP, _KEEP_IDLE) == PROBE_INTERVAL_S
@@ -162,12 +180,14 @@ def seconds_since_close(sock: socket.socket) -> float:
 
 
 def has_timed_out(sock: socket.socket) -> bool:
-    """Whether the client has waited in vain after its last bytes, and then closed. Only Linux tells.
+    """Return whether the client gave up waiting for a reply, and closed the connection.
 
-    A client that sends and closes without waiting, as ``echo SET k v | nc`` does, has not.
+    A client that sends and closes at once, as ``echo SET k v | nc`` does, has not timed out. This
+    works only on Linux.
     """
     info = _read_tcp_info(sock)
     if info.state != _CLOSE_WAIT:
         return info.state == _CLOSE and info.data_ms >= 1000 * PROMPT_S
-    # One that has taken replies may have closed only its own direction.
+    # A client that got replies after its last request may have closed only its sending side, so it
+    # does not count.
     return info.sent_ms >= info.data_ms >= info.acknowledgment_ms + 1000 * PROMPT_S

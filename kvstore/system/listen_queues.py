@@ -1,11 +1,13 @@
-"""``ListenQueues``: keeps a server's listen queues short during a retry storm, at a node and at ``kv-proxy``.
+"""``ListenQueues``: shortens the listen queues of a node or ``kv-proxy`` during a retry storm.
 
-Clients that time out and connect again can take all of a server's time, so that each of them is
-answered too late (G17). With a short queue, the kernel drops the surplus of SYNs. That costs the server
-nothing, and those clients have sent no request. The ones that get in are answered in time, and stop.
+Clients that time out and reconnect can take all of a server's time, so that every one of them is
+answered too late (promise G17). With a short queue, the kernel drops the surplus SYNs. That costs
+the server nothing, and those clients have sent no request yet. The clients that get in are answered
+in time, and stop retrying.
 
-A short queue also delays innocent clients (G19). So only a standing queue counts as a storm, as in
-CoDel: many new clients leave before they are served, and a second later others still do.
+A short queue also delays innocent clients (promise G19). So, as in CoDel, only a standing queue
+counts as a storm: many new clients leave before they are served, and a second later others still
+do.
 """
 
 from __future__ import annotations
@@ -18,28 +20,34 @@ from contextlib import suppress
 from typing import Final
 
 SHORT_BACKLOG: Final = 1
-STORM_CLIENTS_MIN: Final = 32  # so many timeouts within STORM_S are a burst
+STORM_CLIENTS_MIN: Final = 32  # this many timeouts within STORM_S are a burst
 STORM_S: Final = 1.0
 
 
 class ListenQueues:
-    """Counts the clients that time out. Any thread: a race at worst ends a short queue early."""
+    """Counts the clients that time out, and shortens the listen queues if there are too many.
+
+    Any thread may use it. It has no lock, because a race at worst restores the queues early.
+    """
 
     def __init__(self, sockets: Callable[[], Iterable[socket.socket]], backlog: int) -> None:
         """``backlog`` is the queues' usual length."""
         self._sockets, self._backlog = sockets, backlog
-        # Of the last clients that timed out: when each was counted, and when it had left.
+        # For the most recent clients that timed out: when each was counted, and when it
+        # disconnected.
         self._counted_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
         self._left_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
-        # A series of bursts ends after STORM_S without one.
+        # When the current series of bursts began, and when its last burst was. A series ends after
+        # STORM_S without a burst.
         self._first_left_s = self._last_burst_s = -math.inf
         self._is_short = False
 
     def on_timed_out(self, now_s: float, *, served_s: float = 0.0, gone_s: float = 0.0) -> None:
-        """Count a client that has waited in vain, and has closed its connection ``gone_s`` ago.
+        """Count a client that gave up waiting, and closed its connection ``gone_s`` seconds ago.
 
         ``served_s`` is the time from its connect to the start of that wait. A connection that was
-        in use for longer than a login takes is no retry: its application may have been stopped.
+        in use for STORM_S or longer is not counted. It is no retry, and its application may simply
+        have been stopped.
         """
         if served_s >= STORM_S:
             return
@@ -57,18 +65,19 @@ class ListenQueues:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether the queues are short."""
+        """Whether the queues are shortened, so that ``cron`` has to restore them."""
         return self._is_short
 
     def cron(self, now_s: float) -> None:
         """Restore the queues' length once the storm is over. Called periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:
             self._is_short = False
-            self._last_burst_s = now_s  # a relapse continues the series
+            self._last_burst_s = now_s  # if the storm returns, it counts as the same series
             self._listen(self._backlog)
 
     def _listen(self, backlog: int) -> None:
-        with suppress(OSError):  # the server has closed them, or has no file descriptor left
+        with suppress(OSError):  # the sockets may be closed, or no file descriptor is left
             for sock in self._sockets():
-                if sock.family != socket.AF_UNIX:  # which would refuse a client that does not block
+                # Skip Unix sockets, where a full queue refuses a non-blocking client outright.
+                if sock.family != socket.AF_UNIX:
                     sock.listen(backlog)

@@ -1,7 +1,8 @@
-"""``LogLimit``: the rate limit on a process's log, so that nothing that can be repeated fills it.
+"""``LogLimit``: a rate limit on the process's log, so that no repeated event can flood it.
 
-It filters the log's handler, so it covers every line. A *kind* of line is one format at one place in
-the code. So a format must contain nothing that a client chose.
+It filters the log's handler, so it covers every line. The limit applies to each *kind* of line,
+which is one format string at one place in the code. So a format string must not contain any text
+that a client chose.
 """
 
 from __future__ import annotations
@@ -11,22 +12,22 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-# Each kind has a token bucket: so many lines at once, and then one in each interval.
+# Each kind of line has a token bucket. It allows BURST_LINES at once, and then one per INTERVAL_S.
 BURST_LINES: Final = 50
 INTERVAL_S: Final = 10.0
 
 
 @dataclass(slots=True)
 class _Kind:
-    paid_until_s: float  # each line costs INTERVAL_S
+    paid_until_s: float  # each logged line moves this time forward by INTERVAL_S
     omitted_count: int = 0  # since the last line
     last_omitted: logging.LogRecord | None = None
 
 
 class LogLimit(logging.Filter):
-    """Omits lines that come too often. The next one of their kind has their count.
+    """Drops log lines that come too often. The next such line reports how many were dropped.
 
-    Any thread may use it. Nothing is locked: a race costs a line or a count.
+    Any thread may use it. There is no lock, because a race costs at most a line or a count.
     """
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -35,7 +36,7 @@ class LogLimit(logging.Filter):
         self._kinds: dict[tuple[str, int, object], _Kind] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether to log the record. Whoever has asked for debug lines gets them all."""
+        """Return whether to log the record. Debug lines are never dropped."""
         if record.levelno <= logging.DEBUG:
             return True
         now_s = self._now_s()
@@ -50,7 +51,7 @@ class LogLimit(logging.Filter):
         return True
 
     def flush(self, handler: logging.Handler) -> None:
-        """Log the last line of each flood that has ended, with its count. Call it now and then."""
+        """Log the last dropped line of each finished flood, with its count. Call periodically."""
         for kind in [*self._kinds.values()]:
             if (record := kind.last_omitted) is not None and _has_token(kind, self._now_s()):
                 kind.omitted_count -= 1

@@ -1,4 +1,4 @@
-"""sd_notify: how a node or the proxy tells systemd its state. Without NOTIFY_SOCKET it does nothing."""
+"""Reports the state of a node or the proxy to systemd. Does nothing without NOTIFY_SOCKET."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 log = logging.getLogger(__name__)
 
 _NOTIFY_TIMEOUT_S: Final = 1.0
-_EXTENSION_US: Final = 90_000_000  # as much as systemd allows for a start by default
+_EXTENSION_US: Final = 90_000_000  # systemd's default start timeout
 
 
 def notify(state: str) -> None:

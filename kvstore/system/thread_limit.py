@@ -1,10 +1,10 @@
 """The limit on threads and processes that a container, systemd or ``ulimit -u`` sets.
 
-Each connection takes a thread. Clients may not take the last ones, which the node needs for health
-checks, peers, saves and scripts. Other processes can share the limit, so near it the count is read
-for each new connection.
+Each connection takes a thread. Clients may not take the last threads, which the node needs for
+health checks, peers, saves and scripts. Other processes can share the limit, so near the limit the
+current count is read for each new connection.
 
-Used by the threads that accept connections, and by the event loop in their place.
+The threads that accept connections use this module, and so does the event loop when it accepts.
 """
 
 from __future__ import annotations
@@ -21,13 +21,15 @@ from kvstore.settings import cgroups
 from raft.util.clock import REAL_CLOCK, Clock
 
 RESERVE_MAX: Final = 128
-RESERVE_SHARE: Final = 1 / 4  # of a small limit
-AMPLE_TASKS: Final = 1024  # with so many left, a count stays valid until the limits are read again
-REFRESH_S: Final = 1.0  # a limit can change while the node runs
+RESERVE_SHARE: Final = 1 / 4  # under a small limit, reserve only this share of it
+# While this many tasks are free, the count of other processes' tasks is cached until the next
+# refresh.
+AMPLE_TASKS: Final = 1024
+REFRESH_S: Final = 1.0  # how often the limits are read again, since they can change
 
 
 def reserved_tasks(limit: int) -> int:
-    """How many tasks of this limit are kept from clients."""
+    """Return how many threads under this limit are reserved for the node's own work."""
     return min(RESERVE_MAX, int(limit * RESERVE_SHARE))
 
 
@@ -42,17 +44,19 @@ class TaskLimit:
     ) -> None:
         self._clock = clock
         self._membership, self._mount_point = membership, mount_point
-        # Each limit, with the file that counts against it. None stands for this process's own threads.
+        # Each limit, with the cgroup file that holds its current count. None means that this
+        # process's own threads are counted instead.
         self._limits: list[tuple[int, Path | None]] = []
         self._read_s = -math.inf
-        self._foreign_counts: dict[Path, int] = {}  # by such a file: the tasks of other processes
+        # For each of those files, the number of tasks that belong to other processes.
+        self._foreign_counts: dict[Path, int] = {}
 
     def lowest(self) -> int | None:
         """The lowest limit; None if there is none."""
         return min((limit for limit, _ in self._current_limits()), default=None)
 
     def allows_thread(self, reserve_share: float = 1.0, count: int = 1) -> bool:
-        """Whether ``count`` more threads leave this share of the reserve free."""
+        """Return whether ``count`` more threads would leave this share of the reserve unused."""
         for limit, counter in self._current_limits():
             used = self._used_tasks(counter, limit - count)
             if (
@@ -63,7 +67,7 @@ class TaskLimit:
         return True
 
     def _used_tasks(self, counter: Path | None, limit: int) -> int | None:
-        """The tasks that count against a limit: an estimate, if that is far below ``limit``."""
+        """Return how many tasks count against a limit. Far below ``limit``, this is an estimate."""
         own = threading.active_count()
         if counter is None:
             return own
@@ -86,7 +90,8 @@ class TaskLimit:
             for directory in cgroups.cgroup_directories("pids", self._membership, self._mount_point)
             if (limit := cgroups.read_cgroup_number(directory / "pids.max")) is not None
         ]
-        # It counts all threads of the user, which Linux does not report. Root is exempt.
+        # RLIMIT_NPROC counts all threads of the user, but Linux does not report that number, so
+        # only our own are counted. Root is exempt from this limit.
         per_user, _ = resource.getrlimit(resource.RLIMIT_NPROC)
         if sys.platform == "linux" and per_user != resource.RLIM_INFINITY and os.getuid() != 0:
             limits.append((per_user, None))
