@@ -5,12 +5,12 @@ bytes are logged first, in *chunks* that change nothing. An *end marker* then st
 command. Applying the marker joins the chunks, and the state machine sees one command at that index.
 
 The long commands of one write share a random id, and form one byte stream. An entry of the kind
-CHUNK begins with a header (big-endian):
+CHUNK begins with a big-endian header: u8 type, u64 id, u32 offset, u32 size.
 
-    u8 type    u64 id    u32 offset    u32 size       then
-    DATA                 of its bytes  of the stream  the bytes
-    END                  of a command  of a command   u64: its timestamp; 0: keep its own
-    DROP                 0             0              nothing: the write is abandoned
+    type   offset             size               after the header
+    DATA   of this chunk      of the stream      the chunk's bytes
+    END    of the command     of the command     u64: a timestamp to set in the command, or 0
+    DROP   0                  0                  nothing: the write is abandoned
 
 Rule 1: a chunk counts only if it starts where the last one ended, so duplicate and late chunks are
 harmless. An end marker executes the command, so it is proposed once, like any command.
@@ -36,8 +36,8 @@ from typing import Final
 from raft.core.entries import Entry, EntryChunk, EntryKind
 from raft.util.aliases import ASSEMBLER_KEYWORDS, ASSEMBLER_MEMBERS, alias_members, old_keywords
 
-# Total size of all incomplete writes. A write that would exceed it is refused. Part of the
-# protocol.
+# The limit on the total size of all incomplete writes. A write that would exceed it is refused. All
+# servers must use the same value, or their states would diverge.
 INCOMPLETE_BYTES_MAX: Final = 256 << 20
 
 _HEADER: Final = struct.Struct(">BQII")
@@ -60,7 +60,10 @@ class ChunkOutcome(Enum):
 def split_commands(
     write_id: int, commands: Sequence[bytes], long_bytes: int, chunk_bytes: int
 ) -> tuple[Iterator[EntryChunk], list[bytes]]:
-    """Return the chunks of commands over ``chunk_threshold_bytes``, and the commands with end markers."""
+    """Split the commands that are longer than ``long_bytes`` into chunks.
+
+    Return the chunks, and the list of commands with each long one replaced by its end marker.
+    """
     rest: list[bytes] = []
     stream: list[tuple[int, memoryview]] = []  # (offset, bytes) of each long command
     size_bytes = 0
@@ -120,9 +123,9 @@ class ChunkAssembler:
     """Buffers chunks until their end marker. One thread applies; any may call ``progress``."""
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
-        """Resume from the result of ``saved``. Raises ValueError if that is malformed."""
+        """Restore the chunks that ``saved()`` returned. Raises ValueError if they are malformed."""
         self._incomplete: dict[int, _IncompleteWrite] = {}
-        # Cached while the state machine applies it in several calls.
+        # The reassembled command, cached because the state machine may apply it in several calls.
         self._joined: Entry | None = None
         for data in saved:
             validate_chunk(data)
@@ -130,11 +133,14 @@ class ChunkAssembler:
                 raise ValueError("a chunk does not follow the one before it")
 
     def saved(self) -> list[bytes]:
-        """All buffered chunks, to be saved with the state. Not copied. They may be sorted."""
+        """Return all buffered chunks, to be saved with the state. Their bytes are not copied.
+
+        The caller may store them in sorted order, which keeps each write's chunks in sequence.
+        """
         return [data for write in self._incomplete.values() for data in write.chunks]
 
     def progress(self) -> dict[int, int]:
-        """How many bytes of each write have come, by its id."""
+        """Return the number of bytes received so far for each incomplete write, by write id."""
         return {each: write.received_bytes for each, write in self._incomplete.copy().items()}
 
     @old_keywords(ASSEMBLER_KEYWORDS)
@@ -145,7 +151,8 @@ class ChunkAssembler:
         set_timestamp: Callable[[bytes, int], bytes],
     ) -> Sequence[object]:
         """Apply a prefix of ``entries`` and return its results, using ``StateMachine``'s methods."""
-        # An end needs all entries before it, so it is the first of a call (rule 3).
+        # An end marker can be reassembled only after all earlier entries are applied. So the batch
+        # stops before the next end marker, which then begins a call of its own.
         others = takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])
         results = [*apply([self.reassemble(entries[0], set_timestamp), *others])]
         for at, (_, _, kind, data) in enumerate(entries[: len(results)]):
@@ -154,7 +161,11 @@ class ChunkAssembler:
         return results
 
     def reassemble(self, entry: Entry, set_timestamp: Callable[[bytes, int], bytes]) -> Entry:
-        """The next entry as the state machine sees it: a complete end marker becomes its command."""
+        """Return ``entry`` as the state machine should see it.
+
+        An end marker whose chunks have all arrived becomes the command that it stands for. Any
+        other entry is returned unchanged.
+        """
         if not _is_chunk_end_marker(entry):
             return entry
         if self._joined is None:
@@ -186,7 +197,7 @@ class ChunkAssembler:
             if not self._is_complete(write_id):
                 return ChunkOutcome.MISSING
             if offset + size_bytes < self._incomplete[write_id].size_bytes:
-                return result  # more of its commands follow
+                return result  # keep the chunks, because more commands of this write follow
         self._incomplete.pop(write_id, None)
         return result
 

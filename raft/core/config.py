@@ -18,12 +18,12 @@ class NodeConfig:
     ``heartbeat_interval_s``: how often the leader sends heartbeats.
 
     ``election_timeout_min_s``, ``election_timeout_max_s``: a follower that hears no leader for this
-    long, chosen at random between the two, stands for election. If the leader's process has died,
-    which its port shows, that takes less than a second instead.
+    long, chosen at random between the two, stands for election. If the leader's port refuses
+    connections, its process has died, and the election begins within a second.
 
     ``async_replication``: writes with ``ack_before_apply`` (``RaftNode.propose_later``) are
-    acknowledged once on the leader's disk: faster, but lost if the leader is. ``Replica`` makes no
-    such writes.
+    acknowledged once they are on the leader's disk. That is faster, but they can be lost if the
+    leader fails. ``Replica`` makes no such writes.
 
     ``lease_reads``: reads need no message to the others, but may be stale if clocks run at
     different rates, or the leader's process is suspended.
@@ -31,19 +31,21 @@ class NodeConfig:
     ``log_bytes_max``: the size of the log on disk. The state is saved, and the log compacted, at
     half of it at the latest.
 
-    ``program``: the entries that the state machine understands (see ``StateMachine.level``).
+    ``program``: the application's version. Its level says which entries the state machine
+    understands (see ``StateMachine.level``).
 
-    ``early_failover``: while there are requests, a leader that is silent is replaced within about a
-    second, and one that is slow or misses a link after some seconds.
+    ``early_failover``: while there are requests, a silent leader is replaced within about a second.
+    A leader that is slow, or can't reach one of the voters, is replaced after some seconds.
 
-    ``silence_timeout_min_s``: the shortest wait for a silent leader. It applies where the nodes
-    answer promptly. After delays the wait grows to a second, and on a distant link beyond that.
-    Set it to 1 with ``async_replication``, where a needless election loses writes.
+    ``silence_timeout_min_s``: the shortest wait before a silent leader is suspected. It applies
+    while the nodes answer promptly. After delayed answers the wait grows to a second, and further
+    on a distant link. Set it to 1 with ``async_replication``, where a needless election loses
+    writes.
 
     ``preferred_leader``: the id of the node that should lead whenever it is healthy.
 
-    ``refuse_when_stalled``: a follower whose log has not followed a working leader for two seconds
-    raises NotLeaderError at once, so that callers can use another node. Otherwise they wait.
+    ``refuse_when_stalled``: a follower that has failed for two seconds to keep up with a live
+    leader raises NotLeaderError at once, so that callers can use another node. Otherwise they wait.
     """
 
     heartbeat_interval_s: float = 2.0

@@ -1,8 +1,8 @@
 """Raft as a pure state machine: elections, the log, commits.
 
 Read it beside the paper ("In Search of an Understandable Consensus Algorithm", Ongaro and
-Ousterhout 2014), figure 2 above all, and Ongaro's thesis of the same year. The sections name the
-pages that they follow.
+Ousterhout 2014), figure 2 above all, and Ongaro's thesis of the same year. The headings in this
+file name the sections that they follow.
 
 Calls and messages go in, values come out:
 
@@ -12,12 +12,14 @@ Calls and messages go in, values come out:
     read_index()         a client reads       leadership.confirmed_round  which reads may go on
 
 Parts of the core with a subject of their own have their own files: ``raft/core/leadership.py`` (the
-leader's side of replication), ``raft/core/replication_policy.py``, ``raft/core/log.py``, ``raft/core/election_timer.py``,
-``raft/core/learners.py``. Skip two subjects at first: witnesses (``raft/apply/witness.py``), and early
+leader's side of replication), ``raft/core/replication_policy.py``, ``raft/core/log.py``,
+``raft/core/election_timer.py``, ``raft/core/learners.py``. On a first reading, skip witnesses,
+which vote and store the log but have no state machine (``raft/apply/witness.py``), and early
 failover (``raft/core/failure_detector.py``).
 
-Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks or an argument, and
-randomness comes from the ``random.Random`` passed in. So the core is deterministic.
+Rule 1: the core uses no socket, disk, thread, lock, clock or global random. Time is a count of
+ticks or an argument, and randomness comes from the ``random.Random`` passed in. So the core is
+deterministic.
 Rule 2: a server keeps its promises after a crash. Whatever a message claims (a term, a vote, an
 entry) must be on disk before the message is sent. ``ready`` returns both together, and ``advance``
 reports that the write is durable. The server counts its own vote, and its own copy of an entry,
@@ -76,7 +78,11 @@ class RaftCore:
         commit_index: int = 0,
         is_witness: bool = False,
     ) -> None:
-        """The durable state covers ``commit_index``; ``memberships`` are its own and the log's."""
+        """Start as a follower, from the log and the hard state that were recovered from disk.
+
+        ``commit_index`` is the last index that the saved state machine has applied. ``memberships``
+        holds (index, membership) for the saved state and for each membership entry in the log.
+        """
         self.member_id = member_id
         self.config = config
         self.is_witness = is_witness
@@ -88,43 +94,51 @@ class RaftCore:
         # Volatile state.
         log.commit_to(commit_index)
         self.role = Role.FOLLOWER
-        self.is_serving_leader = False  # it leads and serves requests, which a witness does not
+        # True on a leader that serves requests. A witness may lead, but has no data to serve.
+        self.is_serving_leader = False
         self.leader_id: MemberId | None = None
-        self._votes: dict[MemberId, bool] = {}  # of the present campaign
-        self._needs_unanimous = False  # every voter has to grant its pre-vote, not just a majority
+        self._votes: dict[MemberId, bool] = {}  # the answers in the current campaign, by voter
+        # True if this campaign needs the pre-vote of every voter, not just of a majority.
+        self._needs_unanimous = False
         self._memberships = MembershipLog(member_id, memberships)
         self.membership = self._memberships.latest
         self._has_vote = self.membership.is_voter(member_id)
         self._timer = ElectionTimer(config, rng)
         if self.membership.voters == (member_id,):
-            self._timer.timeout_ticks = 1  # no other leader can be alive: work at once
-        # The driver sets these two: whether this server is fit to lead, and what its disk has left.
+            # The only voter campaigns at once, because no other server can be the leader.
+            self._timer.timeout_ticks = 1
+        # The driver sets these two fields: whether this server is fit to lead, and how much free
+        # disk space it has.
         self.may_campaign = True
         self.disk_space = DiskSpace.PLENTY
         self._log_events: list[str] = []
         self.leadership = Leadership(member_id, config, log, self._log_events)
         self._replication_policy = ReplicationPolicy(log)
-        self.leaders_commit_index = 0  # as last received by this follower
-        self.last_append_commit_index = 0  # 0 while the leader sends it a snapshot
-        self.rejected_last_append = False  # its log does not match the leader's yet
-        # Left from earlier leaderships: how far the last one had committed, and its term. A
-        # server that voted for itself before it was started may have led.
+        self.leaders_commit_index = 0  # the highest commit index received from a leader
+        # The commit index in the last append. It is 0 while this follower is sent a snapshot.
+        self.last_append_commit_index = 0
+        self.rejected_last_append = False  # True while this log does not match the leader's
+        # The commit index at which this server last stopped leading, and the term in which it last
+        # led. After a restart, a vote for itself means that it may have led that term.
         self.led_commit_index = 0
         self._led_term = self.term if self.voted_for == member_id else 0
-        # Pending for the next Ready.
+        # The output that the next Ready will carry.
         self._messages: list[Message] = []
         self._log_base: tuple[int, int] | None = None
         self._ready_out: Ready | None = None
         self.truncated_count = 0  # total entries rolled back on this server
-        # Messages that claim nothing new, and need not wait for the disk.
+        # Messages that depend on no unsaved state, so they are sent without waiting for the disk.
         self.immediate_messages: list[Message] = []
         self.detector = FailureDetector(self)
         self._transfer_policy = TransferPolicy(self.detector)
-        self._given_up_term = 0  # the last whose leader this server has given up early
-        self._ignored_term = -1  # the same, while a majority still suspects that leader
-        # How long this follower's log has not followed a leader that answers, and where it stands.
+        # The last term whose leader this server abandoned because a majority suspected it.
+        self._given_up_term = 0
+        # The term whose appends are ignored because a majority still suspects its leader, or -1.
+        self._ignored_term = -1
+        # For how many ticks this follower has failed to keep up with a live leader, and its commit
+        # index at the last check.
         self.lagging_ticks = self._lagging_index = 0
-        self._is_transferee_notified = False  # whether it was sent TimeoutNow
+        self._is_transferee_notified = False  # whether the transferee was sent TimeoutNow
 
     # ---- Time ----------------------------------------------------------------------------------
 
@@ -133,11 +147,13 @@ class RaftCore:
         if self.role is Role.LEADER:
             self._tick_leader()
         elif self._timer.tick():
-            # Even if no campaign follows: a silent leader no longer blocks votes (thesis 4.2.3).
+            # Forget the silent leader even if no campaign follows. This server then grants votes
+            # again (thesis 4.2.3).
             self.leader_id = None
             if not self._memberships.may_campaign(self.log.commit_index):
                 if not self.is_removed:
-                    # For a sign of life; the answer elects no one.
+                    # This server may not campaign. It sends pre-votes only to make itself known to
+                    # the leader, and ignores the replies.
                     self._request_votes(pre_vote=True)
             elif self.may_campaign:
                 self._campaign(pre_vote=True)
@@ -162,7 +178,10 @@ class RaftCore:
                 self._propose_membership(changed)
 
     def on_partial_message(self, member_id: MemberId) -> bool:
-        """Count a partly received message as a sign of life. True if it is from the leader."""
+        """Count a partly received message as a sign of life from its sender.
+
+        Return True if the sender is the leader that this server follows.
+        """
         self.leadership.mark_active(member_id)
         self.detector.on_partial_message(member_id)
         if self.role is not Role.FOLLOWER or self.leader_id != member_id:
@@ -180,15 +199,20 @@ class RaftCore:
         if self.role is not Role.LEADER and self.leader_id == member_id:
             self.leader_id = None
             others = set(self.membership.full.voters) - {member_id}
-            # A witness comes last: it could only hand the leadership on.
+            # Servers campaign in the order of their ids. A witness comes last, because if it won,
+            # it could only transfer the leadership to another server.
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
 
     # ---- Early failover ------------------------------------------------------------------------
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
-        """Run the failure detector, and act on its findings. Call it even while a Ready is out."""
-        if self.leadership.transferee is not None:  # Only pings can show that it is silent.
+        """Run the failure detector, and act on its findings.
+
+        Call this even while a Ready is being written, so that a hung disk does not stop detection.
+        """
+        # Keep pinging during a transfer, because only pings can show that the transferee is silent.
+        if self.leadership.transferee is not None:
             local = local._replace(has_requests=True)
         self.immediate_messages += self.detector.tick(ticks, now_ms, local)
         self._give_up_suspected_leader()
@@ -209,14 +233,17 @@ class RaftCore:
         if ping.term != self.term or self.role is Role.LEADER or not self.config.early_failover:
             return
         if not ping.is_leader:
-            self.on_leader_died(ping.sender)  # if it led this term, it has stepped down for good
+            # The sender does not lead. If it was this term's leader, it has stepped down for good.
+            self.on_leader_died(ping.sender)
         elif ping.is_answer and self.leader_id is None and self._given_up_term == self.term:
-            self._on_leader_contact(ping.sender)  # it has answered before another was elected
+            # The suspected leader has answered before another was elected, so follow it again.
+            self._on_leader_contact(ping.sender)
 
     def _give_up_suspected_leader(self) -> None:
-        """Begin an election if a majority suspects the leader. Ignore that leader meanwhile.
+        """Start an election if a majority suspects the leader, and ignore its appends meanwhile.
 
-        One that can send, but not receive, would otherwise end each campaign with its next append.
+        A leader that can send but not receive would otherwise end each campaign with its next
+        append.
         """
         if not self.detector.majority_suspects_leader:
             self._ignored_term = -1
@@ -238,7 +265,10 @@ class RaftCore:
 
     @property
     def is_log_stalled(self) -> bool:
-        """Whether a leader works, but this follower's log does not follow: other servers do better."""
+        """Whether this follower has failed for too long to keep up with a live leader.
+
+        Clients are then better served by another server.
+        """
         return self.lagging_ticks >= self.config.stalled_log_ticks and self.role is not Role.LEADER
 
     def _start_due_transfer(self) -> None:
@@ -254,10 +284,15 @@ class RaftCore:
         self.leadership.steps_down_after_transfer = due.is_leader_sick
 
     def resign(self) -> None:
-        """Stop leading soon: by a transfer if a voter can take over, which spares an election timeout."""
+        """Stop leading soon.
+
+        If a voter can take over, transfer the leadership to it, which saves the cluster an election
+        timeout. Otherwise step down at once.
+        """
         if self.leadership.steps_down_after_transfer:
             return
-        present = self.leadership.transferee  # It may have been sent TimeoutNow already.
+        # Keep the target of a running transfer first, because it may have been sent TimeoutNow.
+        present = self.leadership.transferee
         transferees = sorted(self.list_transferees(), key=lambda each: each != present)
         if transferees and self.is_serving_leader and self.committed_in_own_term:
             self._start_transfer(transferees, self.config.own_transfer_ticks)
@@ -266,7 +301,7 @@ class RaftCore:
             self.step_down_temporarily()
 
     def take_immediate_messages(self) -> list[Message]:
-        """Return and clear the messages to send at once, whether or not a Ready is out."""
+        """Return and clear the messages that may be sent without waiting for the disk."""
         messages, self.immediate_messages = self.immediate_messages, []
         return messages
 
@@ -300,11 +335,11 @@ class RaftCore:
                 raise TypeError(f"not a message for the core: {message}")
 
     def _accept_newer_term(self, message: Message) -> bool:
-        """Adopt the message's newer term where the rules allow. False: ignore the message."""
+        """Adopt the message's newer term where Raft allows. Return False to ignore the message."""
         match message:
             case VoteRequest() if self._has_live_leader and not message.transfer:
-                # A leader that works must not be disturbed (thesis 4.2.3). The server that asks may
-                # have been removed without knowing it.
+                # A live leader must not be disturbed (thesis 4.2.3). The candidate may have been
+                # removed without knowing it, so a leader sends it the log.
                 self.leadership.replicate_to_non_member(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
@@ -316,7 +351,10 @@ class RaftCore:
         return True
 
     def silent_ticks(self, member_id: MemberId) -> int | None:
-        """Ticks since that member was heard from; None if untracked (followers track the leader)."""
+        """Return the ticks since this member was last heard from, or None if it is not tracked.
+
+        A leader tracks all its followers. A follower tracks only the leader.
+        """
         if self.role is Role.LEADER:
             progress = self.leadership.progress.get(member_id)
             return None if progress is None else self.leadership.now_ticks - progress.heard_ticks
@@ -338,8 +376,9 @@ class RaftCore:
         """
         match message:
             case AppendEntries() | SnapshotChunk() | LegacyChunk():
-                # Only the term, not the round. By now the sender may lead our term, and would take
-                # a round of its earlier leadership for one of this (thesis 6.4).
+                # The reply carries our term, but does not repeat the heartbeat round. The sender
+                # may have become the leader of our term by now. It would mistake the old round for
+                # one of its new term, and confirm reads with it (thesis 6.4).
                 self._messages.append(
                     AppendReply(self.member_id, message.sender, self.term, False, 0, 0)
                 )
@@ -355,7 +394,8 @@ class RaftCore:
         assert term >= self.term
         if term > self.term:
             self.term = term
-            self.voted_for = None  # never within a term, or this server could vote twice in it
+            # The vote is cleared only in a new term. Otherwise this server could vote twice.
+            self.voted_for = None
         if self.role is Role.LEADER:
             self._timer.restart()
             self.led_commit_index = self.log.commit_index
@@ -384,9 +424,9 @@ class RaftCore:
             self._set_role(Role.CANDIDATE)
             self.term += 1
             self.voted_for = self.member_id  # counted in ``advance``, when it is on disk
-            # Unlike a vote for another server, this does not reset the timer. If messages are slow
-            # and bursty, two candidates would restart their timers together, again and again, and
-            # split the vote.
+            # Unlike a vote for another server, a vote for itself does not reset the election timer.
+            # If messages are slow and bursty, two candidates would otherwise restart their timers
+            # together and split the vote again and again.
             self._timer.on_voted()
         self._request_votes(pre_vote=pre_vote, transfer=transfer)
 
@@ -408,7 +448,7 @@ class RaftCore:
     def _on_vote_request(self, message: VoteRequest) -> None:
         up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)
         if message.pre_vote:
-            # The answer changes nothing here: not the term, the vote or the timer.
+            # Answering a pre-vote changes neither this server's term, nor its vote, nor its timer.
             granted = up_to_date and message.term > self.term and not self._has_live_leader
         else:
             granted = up_to_date and self.voted_for in (None, message.sender)
@@ -417,8 +457,9 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
-        # A spare may lack the last entries. If the leader has died and all others' votes are needed,
-        # such a candidate can't win, so this server takes its turn.
+        # After the leader's death, servers campaign one after another. The first may lack the last
+        # entries. If it needs the votes of all survivors, it can't win without ours, so this server
+        # moves its own campaign forward.
         if not up_to_date and len(self.membership.voters) - 1 <= self.membership.quorum:
             self._timer.on_candidate_lost()
         self._answer_vote(message, granted=granted)
@@ -442,7 +483,7 @@ class RaftCore:
     def _count_vote(self, voter: MemberId, granted: bool) -> None:
         self._votes[voter] = granted  # by voter, so that a repeated answer counts once
         if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):
-            return  # a leader may live; all are asked again soon
+            return  # a leader may still be alive; the pre-vote is repeated soon
         if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
             if self.role is Role.PRE_CANDIDATE:
                 self._campaign(pre_vote=False)
@@ -473,18 +514,21 @@ class RaftCore:
 
     @property
     def serving_id(self) -> MemberId | None:
-        """The known leader's id; None if that is a witness, which serves no requests."""
+        """The id of the leader that serves requests.
+
+        It is None if no leader is known, or if the leader is a witness, which has no data to serve.
+        """
         witness_id = self.member_id if self.is_witness else self.membership.witness_id
         return None if self.leader_id == witness_id else self.leader_id
 
     @property
     def leader(self) -> Member | None:
-        """The member with ``serving_id``, if any."""
+        """The member that leads and serves requests, or None if there is none."""
         serving_id = self.serving_id
         return None if serving_id is None else self.membership.get(serving_id)
 
     def not_leader_error(self) -> NotLeaderError | NoLeaderError:
-        """The error for callers that take this server for the leader."""
+        """Return the error for a request that needs the leader. It names the leader if known."""
         leader = self.leader
         if leader is None or leader.member_id == self.member_id:
             return NoLeaderError()
@@ -496,7 +540,7 @@ class RaftCore:
             self._become_follower(self.term, None)
 
     def step_down_permanently(self) -> None:
-        """Stop leading, and do not stand again: this server's state machine can't be trusted."""
+        """Stop leading and never campaign again, because the state machine can't be trusted."""
         self.may_campaign = False
         if self.role is not Role.FOLLOWER:
             self._become_follower(self.term, None)
@@ -542,10 +586,10 @@ class RaftCore:
             )
 
     def _merge_entries(self, entries: Sequence[Entry]) -> None:
-        """Add what is new, and truncate only if an entry conflicts.
+        """Append the entries that are new, and truncate the log only where an entry conflicts.
 
-        An old message may arrive late. To truncate after its entries would take back newer ones,
-        which this server has acknowledged.
+        An old append may arrive late. Truncating the log after its last entry would remove newer
+        entries that this server has already acknowledged.
         """
         for position, entry in enumerate(entries):
             if entry.index > self.log.last_index:
@@ -586,7 +630,10 @@ class RaftCore:
     # ---- Replication, the leader's side: what is committed (paper 5.3, 5.4.2) ------------------
 
     def propose(self, payloads: Sequence[bytes], *, mark: bytes = b"") -> int:
-        """Append commands and return the index of the first. A ``mark`` goes before them.
+        """Append commands to the log, and return the index of the first one.
+
+        If ``mark`` is given, a MARK entry with that data precedes the commands. It tells a follower
+        which of its forwarded proposals they belong to.
 
         Raises NotLeaderError, NoLeaderError or BusyError; then nothing was appended.
         """
@@ -620,7 +667,10 @@ class RaftCore:
     def due_appends(
         self, links: Mapping[MemberId, LinkState], now_s: float, busy_s: float = 0.0
     ) -> tuple[dict[MemberId, Due], float]:
-        """Call it after each change of a leader: see ``ReplicationPolicy.due_appends``."""
+        """Return what to send to each follower now, and the time at which to call again.
+
+        Call this whenever the leader's state has changed. See ``ReplicationPolicy.due_appends``.
+        """
         return self._replication_policy.due_appends(self.leadership, links, now_s, busy_s)
 
     def _on_append_reply(self, message: AppendReply) -> None:
@@ -640,8 +690,8 @@ class RaftCore:
         if index >= self.leadership.first_index:
             self._commit_to(index)
             if not self._has_vote and self.membership_is_settled:
-                # This leader has removed itself, and was needed until that was committed (thesis
-                # 4.2.2). Another one need not wait for the election timeout.
+                # This leader has removed itself, and had to lead until the removal was committed
+                # (thesis 4.2.2). TimeoutNow saves its successor the wait for an election timeout.
                 if transferees := self.list_transferees():
                     self._messages.append(TimeoutNow(self.member_id, transferees[0], self.term))
                 self._become_follower(self.term, None)
@@ -654,19 +704,23 @@ class RaftCore:
     # ---- Reads (thesis 6.4) --------------------------------------------------------------------
 
     def read_index(self) -> int:
-        """The entry that a read which arrives now has to see. Raises NotLeaderError or NoLeaderError.
+        """Return the index that must be applied before a read that arrives now is answered.
 
-        The read must also know that no other leader was elected by now: see ``raft/requests/read_index.py``.
+        The caller must also confirm that this server is still the leader: see
+        ``raft/requests/read_index.py``. Raises NotLeaderError or NoLeaderError.
         """
         if not self.is_serving_leader:
             raise self.not_leader_error()
-        # A new leader's commit index may be behind the cluster's. But all that others have committed
-        # stands before its own first entry.
+        # A new leader's commit index may be behind the cluster's. But every entry that earlier
+        # leaders committed precedes the first entry of its own term.
         return max(self.log.commit_index, self.leadership.first_index)
 
     @property
     def committed_in_own_term(self) -> bool:
-        """Whether this leader's commit index is known to be the cluster's."""
+        """Whether this server leads and has committed an entry of its own term.
+
+        Only then is its commit index known to be up to date.
+        """
         return self.role is Role.LEADER and self.log.commit_index >= self.leadership.first_index
 
     # ---- Changes of membership (thesis 4) ------------------------------------------------------
@@ -674,14 +728,16 @@ class RaftCore:
     def change_membership(self, changed: Membership) -> int:
         """Append a membership in which one member is new, gone or moved; returns the entry's index.
 
-        It is in force at once. With one voter more or less, any majority before the change and any
-        after it have a server in common, so there can't be two leaders (thesis 4.1).
+        The change takes effect at once. With one voter more or less, any majority before the change
+        and any after it have a server in common, so there can't be two leaders (thesis 4.1).
 
-        A new member starts as a learner and gets its vote by itself (``raft/core/learners.py``). A
-        removed one gets the log for a while longer, to learn of it; its id never comes back.
+        A new member starts as a learner, and is promoted automatically when it has caught up
+        (``raft/core/learners.py``). A removed member gets the log for a while longer, so that it
+        learns of its removal. Its id is never used again.
 
-        Raises NotLeaderError, NoLeaderError or BusyError. ``Membership`` checks for the changes
-        that are permanently invalid.
+        Raises NotLeaderError, NoLeaderError or BusyError. These are temporary refusals. Use
+        ``Membership.reason_not_to_add`` and ``reason_not_to_remove`` to check that a change is
+        valid.
         """
         before = self.membership
         assert changed != before
@@ -716,17 +772,18 @@ class RaftCore:
 
     @property
     def _may_change_membership(self) -> bool:
-        # One change at a time. And none before an entry of the own term is committed: an earlier
-        # leader may have begun a change of its own, and the majorities of the two need not meet
-        # (thesis 4.1).
+        # Only one change may be in progress. A new leader must also first commit an entry of its
+        # own term: an earlier leader may have begun a different change, and the majorities of the
+        # two changes need not overlap (thesis 4.1).
         may_change = self.committed_in_own_term and self.membership_is_settled
         return may_change and self.leadership.transferee is None
 
     @property
     def is_removed(self) -> bool:
-        """Whether this server was a member and, by a committed change, is none any more.
+        """Whether a committed membership change has removed this server from the cluster.
 
-        A server that never got the entry that added it can't know: its driver asks the others.
+        A server that never received the entry that added it can't tell from its log. Its driver
+        asks the other servers instead.
         """
         return not self._has_vote and self._memberships.is_removed(self.log.commit_index)
 
@@ -746,10 +803,10 @@ class RaftCore:
     # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
 
     def may_take_over(self, member_id: MemberId) -> bool:
-        """Whether this leader may hand its leadership to that server now. Every transfer asks this.
+        """Whether this leader may transfer its leadership to the given server now.
 
-        The server must be another voter that has the data, would stand for election, and is
-        neither dead nor silent.
+        The server must be another voter that has the data, is willing to campaign, and is neither
+        dead nor silent. Every kind of transfer uses this check.
         """
         local = self.detector.local
         return (
@@ -763,10 +820,10 @@ class RaftCore:
     def list_transferees(
         self, voters: Sequence[MemberId] = (), lagging: Container[MemberId] = ()
     ) -> list[MemberId]:
-        """Return those of these voters (by default all) that may take over, the furthest log first.
+        """Return the ``voters`` (by default all) that may take over, the most up-to-date log first.
 
-        Those that are ``lagging`` in applying come last. They may have the whole log, but would
-        serve only after they have applied it.
+        The servers in ``lagging`` come last. They are behind in applying entries, so even with the
+        whole log they could not serve at once.
         """
         progress = self.leadership.progress
         able = filter(self.may_take_over, voters or self.leadership.full_voters)
@@ -775,9 +832,9 @@ class RaftCore:
     def transfer_leadership_to(
         self, *targets: MemberId, lagging: Container[MemberId] = frozenset()
     ) -> None:
-        """Hand the leadership to the best of these voters; without any, to the best of all.
+        """Transfer the leadership to the best of ``targets``, or of all voters if none is given.
 
-        Until that is over, new proposals are refused, so that everything can be committed first.
+        New proposals are refused during the transfer, so that the whole log can be committed first.
         Raises NotLeaderError, NoLeaderError or BusyError.
         """
         if not self.is_serving_leader:
@@ -789,7 +846,10 @@ class RaftCore:
         self._start_transfer(able, self.config.election_ticks_min)
 
     def _start_transfer(self, transferees: Sequence[MemberId], ticks_max: int) -> None:
-        """Begin with the first of these voters. The others are tried if it dies or falls silent."""
+        """Start a transfer to the first of ``transferees``.
+
+        The others are tried in order if the first one dies or falls silent.
+        """
         self.leadership.transfer_until_ticks = self.leadership.now_ticks + ticks_max
         self._set_transferee(transferees)
 
@@ -799,20 +859,24 @@ class RaftCore:
         self._continue_leader_transfer()
 
     def _pass_over_transferee(self, transferee: MemberId) -> None:
-        """Turn to the next voter, or else end the transfer, so that writes need not wait."""
+        """Replace a transferee that has failed with the next candidate.
+
+        If there is none, end the transfer early where that is safe, so that writes can resume.
+        """
         leadership = self.leadership
         if others := [*filter(self.may_take_over, leadership.next_transferees)]:
             self._set_transferee(others)
         elif not self._is_transferee_notified or transferee in self.detector.local.down_links:
-            # A silent server that was sent TimeoutNow campaigns when it wakes up. It can win only
-            # if nothing was written meanwhile, so that transfer keeps the rest of its time.
+            # End the transfer, unless the transferee was sent TimeoutNow and is merely silent. Such
+            # a server campaigns when it wakes up, and can win only if nothing was written
+            # meanwhile. So that transfer runs until its deadline.
             leadership.transfer_until_ticks = leadership.now_ticks
 
     def _continue_leader_transfer(self) -> None:
         """Send TimeoutNow once everything is committed and the transferee has the whole log.
 
-        It must also have answered just now. A server that hangs would read the message when it
-        wakes up, and depose the leader with an election that it can no longer win.
+        The transferee must also have answered very recently. A hung server would read the message
+        only when it wakes up, and depose the leader with an election that it can no longer win.
         """
         if self.is_witness:
             successor = self.leadership.pick_witness_successor(self.list_transferees())
@@ -824,10 +888,12 @@ class RaftCore:
             return
         progress = self.leadership.progress[target]
         if self.leadership.now_ticks - progress.heard_ticks >= self.config.suspicion_ticks_min:
-            if progress.acked_round >= progress.due_round:  # Otherwise an answer is due anyway.
+            # Ask the transferee for a sign of life, unless it still owes the answer to a heartbeat.
+            if progress.acked_round >= progress.due_round:
                 self.leadership.start_round()
         elif progress.match_index == self.log.last_index:
-            # It claims only the term, which a leader has on disk. That disk may hang by now.
+            # TimeoutNow depends only on the term, which a leader already has on disk. So it need
+            # not wait for a write in progress, which may hang.
             messages = self.immediate_messages if self.is_writing else self._messages
             messages.append(TimeoutNow(self.member_id, target, self.term))
             self._is_transferee_notified = True
@@ -840,11 +906,15 @@ class RaftCore:
 
     @property
     def may_compact_log(self) -> bool:
-        """False on a witness while no full server leads: the others may need its whole log."""
+        """Whether entries may be dropped from the front of the log.
+
+        A witness, which stores the log but no state, must keep its log while no server with the
+        data leads. The other servers may need those entries to catch up.
+        """
         return not self.is_witness or self.serving_id is not None
 
     def compacted_to(self, first_index: int) -> None:
-        """The log on disk now begins at ``first_index``: a durable state covers what was before."""
+        """Record that the log on disk begins at ``first_index``. A saved state covers the rest."""
         self.log.compact(first_index)
         self._memberships.compact(first_index)
         self.leadership.on_compacted()
@@ -857,9 +927,10 @@ class RaftCore:
     def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
-        """Answer the leader with the next Ready, so that what the answer rests on is durable.
+        """Queue the reply to a snapshot chunk.
 
-        A chunk of an older term gets no answer: its leader has been deposed.
+        The reply leaves with the next Ready, so everything that it reports is durable by then. A
+        chunk of an older term gets no reply, because its sender has been deposed.
         """
         if chunk.term == self.term:
             self._messages.append(
@@ -876,9 +947,9 @@ class RaftCore:
     def restore(self, snapshot: Snapshot) -> None:
         """Adopt a received snapshot that is now this server's durable state.
 
-        A log that agrees with the state is kept (paper figure 13, step 6). Any other is emptied: in
-        memory now, on disk with the next Ready. If as much was committed here meanwhile, nothing
-        changes.
+        If the log contains the snapshot's last entry, the log is kept (paper figure 13, step 6).
+        Otherwise it is emptied: in memory now, and on disk with the next Ready. Nothing changes if
+        the commit index has already reached the snapshot's index.
         """
         index, term, *_ = snapshot
         if index <= self.log.commit_index:
@@ -891,8 +962,8 @@ class RaftCore:
             commit_index = self.log.commit_index
             self.truncated_count += max(0, self.log.last_index - index)
             if self.log.last_index > commit_index and self.log.last_term == self._led_term:
-                # It accepted these entries as leader, without reaching a majority. The next leader
-                # may have committed some of them, so they may be part of the snapshot.
+                # This server appended these entries as leader, and did not see them commit. The
+                # next leader may have committed some of them, so the count is only an upper bound.
                 uncommitted = self.log.last_index - commit_index
                 self._log_events.append(f"rolled back entries={uncommitted} at most")
             self.log.reset(index, term)
@@ -920,11 +991,14 @@ class RaftCore:
 
     @property
     def is_term_durable(self) -> bool:
-        """Whether the term is on disk, so that a message that claims nothing else may leave."""
+        """Whether the current term is on disk. Messages that depend only on it may then be sent."""
         return self._saved_hard_state.term == self.term
 
     def ready(self) -> Ready | None:
-        """The entries to write, and the messages to send then. ``advance`` comes before the next one."""
+        """Return what to write to disk and the messages to send afterwards, or None.
+
+        Only one Ready is outstanding at a time: call ``advance`` to get the next one.
+        """
         if not self.has_ready:
             return None
         is_saved = self._saved_hard_state == (self.term, self.voted_for)
@@ -939,7 +1013,7 @@ class RaftCore:
         return self._ready_out
 
     def advance(self, ready: Ready) -> None:
-        """``ready`` is durable, and its messages may be sent."""
+        """Record that ``ready`` has been written to disk. Its messages may then be sent."""
         assert ready is self._ready_out
         self._ready_out = None
         if ready.hard_state is not None:
@@ -953,10 +1027,10 @@ class RaftCore:
                 self._continue_leader_transfer()
 
     def entries_to_apply(self, first: int, bytes_max: int) -> tuple[Entry, ...] | None:
-        """Committed entries from ``first`` on; None: read them from disk.
+        """Return committed entries from ``first`` on, or None if they must be read from disk.
 
-        Read no further than ``log.stable_index`` there. Beyond it, the disk may still hold an entry
-        that was replaced in memory, even if the new one is committed.
+        When reading from disk, stop at ``log.stable_index``. Beyond it, the disk may still hold an
+        entry that was replaced in memory, even if its replacement is committed.
         """
         commit_index = self.log.commit_index
         if first > commit_index:

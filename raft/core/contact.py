@@ -1,13 +1,15 @@
-"""Whether this server is cut off, so that its clients would do better at another one.
+"""Decides whether this server is cut off, so that its clients should move to another server.
 
-It judges by the pings of ``raft/core/failure_detector.py``, but sooner than that, since a wrong
-verdict costs no election. It does so with ``early_failover`` off too.
+The decision uses the pings of ``raft/core/failure_detector.py``. It comes sooner than the
+detector's own findings, because a wrong verdict here causes no election. It is made even with
+``early_failover`` off.
 
-Rule 1: a server is cut off if it hears neither a majority nor a leader that hears one, or if it
-does not hear a leader that another voter hears.
-Rule 2: a silent leader cuts nobody off: the other followers do no better.
-Rule 3: time in which this server did not read its sockets does not count, and a peer that is busy
-gets more time.
+Rule 1: a server is cut off if it hears neither a majority nor a leader that hears a majority. It is
+also cut off if another voter hears a leader and this server does not.
+Rule 2: a leader that is silent towards everyone cuts nobody off, because clients would be no better
+off at another follower.
+Rule 3: time in which this server did not read its sockets does not count as a peer's silence, and
+a busy peer is given more time.
 
 No I/O.
 """
@@ -21,10 +23,14 @@ from raft.core.membership import MemberId, Membership
 from raft.core.peer_health import SILENT_TICKS, PeerHealth
 from raft.core.ready import RaftConfig
 
-UNHEARD_TICKS: Final = 65  # besides the network's round trip
-LONGEST_ROUND_TRIPS: Final = 2  # under load, if that is longer
-# A leader that has failed still counts as heard for HEARD_MS. The doubt lasts longer than that and
-# the next ping together, so such a report is not taken for proof that the leader lives.
+# A peer is unheard when a ping is unanswered for this long plus the network's round trip.
+UNHEARD_TICKS: Final = 65
+# Under load, the limit is this many times the peer's longest round trip, if that is longer.
+LONGEST_ROUND_TRIPS: Final = 2
+# A server reports that it hears the leader for HEARD_MS after the leader's last answer, even if the
+# leader has failed since. So such reports are ignored until this server has missed the leader for
+# DOUBT_TICKS, which is longer than HEARD_MS plus a ping interval. If the reports then continue for
+# BYPASSED_TICKS, this server is cut off.
 HEARD_MS: Final = 250
 DOUBT_TICKS: Final = 40
 BYPASSED_TICKS: Final = 35
@@ -35,13 +41,17 @@ class Contact:
 
     def __init__(self, member_id: MemberId, config: RaftConfig) -> None:
         self._member_id, self._tick_ms = member_id, config.tick_ms
-        self._ticks_max = config.election_ticks_min  # of silence, however busy a peer is
-        self.leaderless_ticks = 0  # with no leader known, or a ping to it unanswered
-        self._bypassed_ticks = 0  # of those, while another voter heard a leader
+        self._ticks_max = config.election_ticks_min  # the longest silence allowed to a busy peer
+        # For how long no leader has been known, or a ping to the leader has been unanswered.
+        self.leaderless_ticks = 0
+        # For how long another voter has heard a leader while this server has not.
+        self._bypassed_ticks = 0
         # The findings, as of the last tick.
         self.is_cut_off = False
         self.is_leader_silent = False
-        self.hears_leader = False  # just now; on a leader: it hears a majority
+        # Whether the leader has answered just now. On the leader itself: whether it hears a
+        # majority.
+        self.hears_leader = False
 
     def tick(
         self,
@@ -54,7 +64,7 @@ class Contact:
         down_links: Collection[MemberId],
         is_busy: bool,
     ) -> None:
-        """Judge afresh, after ``ticks`` in which this server has read its sockets."""
+        """Update the findings. ``ticks`` counts only time in which this server read its sockets."""
         for peer in peers.values():
             peer.unheard_ticks += ticks * peer.is_awaited
         unheard = {each for each, peer in peers.items() if self._is_unheard(peer, is_busy=is_busy)}
@@ -90,7 +100,7 @@ class Contact:
         if report is not None and report.is_in_long_work:
             limit_ticks = self._ticks_max
         elif is_busy or (report is not None and report.is_busy):
-            # It is capped, because the longest round trip may have spanned a hang or a partition.
+            # The limit is capped, because the longest round trip may include a hang or a partition.
             busy_ticks = min(LONGEST_ROUND_TRIPS * peer.longest_ms // self._tick_ms, SILENT_TICKS)
             limit_ticks = max(limit_ticks, busy_ticks)
         return peer.unheard_ticks >= min(limit_ticks, self._ticks_max)

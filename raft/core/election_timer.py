@@ -15,8 +15,8 @@ usual timeout applies.
 timeout. But all servers learn of it at once, and randomness would separate them by only a few
 milliseconds. So they campaign in the order of their ids, some ticks apart. A server that has not
 won waits for the replies, then campaigns again with twice the spacing. After a few attempts it
-falls back to the usual timeout. The first one may lack the last entries. If it can't win for that
-reason, the server that refused it moves up.
+falls back to the usual timeout. The first candidate may lack the last entries. If it can't win for
+that reason, the server that refused its vote campaigns one position earlier.
 
 Time is a count of ticks, and the random generator is passed in. Only the core uses this module.
 """
@@ -37,14 +37,16 @@ class ElectionTimer:
     def __init__(self, config: RaftConfig, rng: random.Random) -> None:
         self._config = config
         self._rng = rng
-        self._attempts = 0  # left with a short pause, after a leader's death
-        self._rank = 0  # then: how many of the others stand before this server
+        # After the leader's death: how many quick campaigns are left, and how many other servers
+        # campaign before this one.
+        self._attempts = 0
+        self._rank = 0
         self.elapsed_ticks = 0
         self.timeout_ticks = 0
         self.restart()
-        # Left of the startup phase; 0: it is over.
+        # The ticks left in the startup phase, or 0 once it is over.
         self._start_ticks = config.election_ticks_min - 1
-        self._pause_ticks = self._random_startup_ticks()  # then: until all voters are asked again
+        self._pause_ticks = self._random_startup_ticks()  # until the next startup pre-vote
 
     def tick(self) -> bool:
         """Advance by one tick. On timeout, restart the timer and return True."""
@@ -87,14 +89,15 @@ class ElectionTimer:
         self.elapsed_ticks = 0
 
     def on_voted(self) -> None:
-        """Delay the next startup pre-vote until the outcome of the vote just cast."""
+        """Postpone the next startup pre-vote, so that the election just voted in can finish."""
         self._pause_ticks += self._config.vote_ticks
 
     def on_leader_contact(self) -> None:
         self.elapsed_ticks = 0
         self._start_ticks = 0
         if self._attempts > 0:
-            # The short pause that was drawn may be shorter than the time between two heartbeats.
+            # Return to the usual timeout. The short one that was chosen after the last leader's
+            # death could expire between two heartbeats.
             self._attempts = 0
             self.restart()
 
@@ -105,7 +108,10 @@ class ElectionTimer:
         self.restart()
 
     def on_candidate_lost(self) -> None:
-        """Take the turn of a server that campaigned first after the leader's death, and can't win."""
+        """Campaign earlier, because a server ahead in the order has campaigned and can't win.
+
+        This applies only to the first attempt after the leader's death.
+        """
         if self._attempts == DEAD_LEADER_ATTEMPTS_MAX and self._rank > 0:
             self._rank -= 1
             self.timeout_ticks -= self._config.dead_leader_ticks

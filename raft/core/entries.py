@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 
 from raft.core.membership import MemberId
 
-DATA_BYTES_MAX: Final = 79 << 20  # of an entry; a message between nodes must be able to hold it
+# The largest data of one entry. A message between nodes must be able to hold it.
+DATA_BYTES_MAX: Final = 79 << 20
 
 
 class EntryKind(IntEnum):
@@ -23,9 +24,11 @@ class EntryKind(IntEnum):
     NOOP = 1  # the first entry of each term (thesis 6.4, step 1)
     MEMBERSHIP = 2  # Membership.encode()
     MARK = 3  # identifies the origin of the next commands (``raft/requests/forwarding.py``)
-    CHUNK = 4  # of a long command (``raft/core/chunks.py``)
-    PART = CHUNK  # its name in 0.6.0
-    PROTOCOL = 5  # in decimal digits: all members speak it (``raft/apply/file_state.py``)
+    CHUNK = 4  # a piece of a long command (``raft/core/chunks.py``)
+    PART = CHUNK  # an alias for code written against version 0.6.0
+    # The protocol number that all members support, in decimal digits
+    # (``raft/apply/file_state.py``).
+    PROTOCOL = 5
 
 
 class EntryChunk(bytes):
@@ -41,7 +44,7 @@ class AgreedProtocol(bytes):
 
 
 def entry_kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
-    """The kind of the entry for this data."""
+    """Return the entry kind that the type of ``data`` declares, or ``usual`` for plain bytes."""
     return getattr(data, "kind", usual)
 
 
@@ -59,7 +62,10 @@ class Entry(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """The term and the vote: on disk before a message of ``term`` leaves (paper figure 2)."""
+    """The term and the vote. Both must be on disk before a message of that term is sent.
+
+    Source: paper figure 2.
+    """
 
     term: int
     voted_for: MemberId | None
@@ -67,16 +73,20 @@ class HardState(NamedTuple):
 
 _ENTRY_HEADER = struct.Struct(">QQBI")  # index, term, kind, length of data
 
-_KINDS = tuple(EntryKind)  # by number: EntryKind(number) would take three times as long
+# The kinds by number. Indexing this tuple is three times as fast as calling EntryKind(number).
+_KINDS = tuple(EntryKind)
 
 
 def encode_entries(entries: Sequence[Entry]) -> bytes:
-    """Entries one after another, each a header of 21 bytes and its data."""
+    """Encode the entries one after another, each as a header of 21 bytes followed by its data."""
     return b"".join(entry_buffers(entries))
 
 
 def entry_buffers(entries: Sequence[Entry]) -> list[bytes]:
-    """The buffers that ``encode_entries`` joins. A frame or record copies them only once."""
+    """Return the encoded entries as a list of buffers, not yet joined.
+
+    The caller joins them with its own header, so the data is copied only once.
+    """
     pack = _ENTRY_HEADER.pack
     parts: list[bytes] = []
     for index, term, kind, data in entries:

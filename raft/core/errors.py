@@ -67,7 +67,8 @@ class OutcomeUnknownError(RaftError):
 class NewerProgramNeededError(Exception):
     """An entry or snapshot requires a newer version of the application, named in the message.
 
-    The node goes on to store and acknowledge entries, which needs no understanding of them.
+    The node keeps storing and acknowledging entries, because that does not require understanding
+    them.
     """
 
 

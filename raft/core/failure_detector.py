@@ -1,18 +1,20 @@
 """The failure detector: finds silent peers, slow peers and cut links, much sooner than the timers.
 
 While clients are active, every server pings the voters ten times a second, and their event loops
-answer at once. Each ping and answer carries the sender's own view. An idle, healthy cluster sends
-none, except for a round when the application asks about its ``contact``. Pings claim nothing that must be durable, so they do not wait for the disk.
+answer at once. Each ping and answer carries the sender's view of the cluster. An idle, healthy
+cluster sends no pings, except for one round when the application asks whether this server is cut
+off (``contact``). Pings depend on nothing that must be durable, so they do not wait for the disk.
 
 Rule 1: nothing here matters for safety. The core only campaigns or transfers earlier than it would
 have, by the usual rules.
-Rule 2: no server acts alone. A leader is given up when a majority *suspects* it, each for its own
-unanswered pings. So one cut link starts no election.
+Rule 2: no server acts alone. A leader is abandoned only when a majority *suspects* it, each server
+because of its own unanswered pings. So one cut link starts no election.
 Rule 3: peers are compared with each other, and with their own past. A server that is slow itself
-finds all peers late, and accuses none.
-Rule 4: a busy leader is not sick, because the next one would be as slow.
-Rule 5: the wait for a silent peer follows the delays that were measured, as in an accrual detector
-(Hayashibara et al., SRDS 2004). A hang is no such delay, so it does not lengthen the next wait.
+sees all peers as late, and therefore blames none of them.
+Rule 4: a busy leader is not treated as slow, because its successor would be just as busy.
+Rule 5: the wait for a silent peer adapts to the measured delays, as in an accrual detector
+(Hayashibara et al., SRDS 2004). A hang does not count as a delay, so it does not lengthen the next
+wait.
 
 No I/O. ``raft/core/transfer_policy.py`` decides what a leader does about the findings.
 """
@@ -33,41 +35,49 @@ from raft.core.peer_health import SILENT_TICKS, STALL_MS, PeerHealth
 from raft.core.ready import RaftConfig, Role
 
 PING_TICKS: Final = 10
-TICKS_AT_ONCE_MAX: Final = 12  # more means that this server did not run, which accuses nobody
-ACTIVE_TICKS: Final = 500  # pings go on for this long after a request
-JOINED_TICKS: Final = 100  # and for this long after a ping of a server with requests
-ASKED_TICKS: Final = 50  # the least time between the rounds of an idle server that is asked
-ASKED_DOUBT_TICKS: Final = (
-    20  # it then pings as for a request if the leader is silent for this long
-)
+# The most ticks that one call counts. A larger step means that this server itself was not running,
+# and that time must not count as a peer's silence.
+TICKS_AT_ONCE_MAX: Final = 12
+ACTIVE_TICKS: Final = 500  # a server keeps pinging for this long after a client's request
+# A server also pings for this long after a ping from another server that has requests.
+JOINED_TICKS: Final = 100
+# An idle server pings at most this often when the application asks whether it is cut off.
+ASKED_TICKS: Final = 50
+# If the leader is then silent for this long, the server pings as often as if it had requests.
+ASKED_DOUBT_TICKS: Final = 20
 # Every fifth ping fills a packet, because some broken links lose only large ones.
 PADDED_EVERY: Final = 5
 PADDING: Final = bytes(1500)
-ROUND_TRIPS_MIN: Final = 10  # a leader is not suspected sooner than this many
-LONGEST_ROUND_TRIPS_MIN: Final = 4  # nor a busy one sooner than this many of its longest
-NOISE_FACTOR: Final = 2  # nor any sooner than this many of its longest delays, and a ping interval
-# That margin ends here, so that one stall leaves time for a failover within a client's second.
+ROUND_TRIPS_MIN: Final = 10  # a leader may be silent for at least this many usual round trips
+# A busy leader may be silent for at least this many times its longest round trip.
+LONGEST_ROUND_TRIPS_MIN: Final = 4
+# Any peer may be silent for one ping interval plus this many times its longest recent delay.
+NOISE_FACTOR: Final = 2
+# The cap on the wait that NOISE_FACTOR gives. It leaves time to fail over within a client's timeout
+# of one second, even after an earlier stall.
 MARGIN_TICKS_MAX: Final = 60
-# A leader's load delays its answers to all. So once another voter suspects a busy leader, longer
-# round trips count as this server's own trouble, and it waits no longer than this.
+# The longest extra wait for a busy leader once another voter suspects it too. A leader's load
+# delays its answers to all followers alike. So longer round trips that only this server has
+# measured are taken as its own problem.
 SECONDED_MS_MAX: Final = 1500
-LINK_EVIDENCE_MS: Final = 3000  # before a link counts as working, or as cut
-# A peer is slow if it was late in this many seconds of the window, and another one was not.
+LINK_EVIDENCE_MS: Final = 3000  # how long a link must work, or fail, to be judged
+# A peer is slow if its answers were late in this many seconds of the measuring window, while the
+# fastest other peer's answers were not.
 LATE_SECONDS_MIN: Final = 4
-COMPLAINT_WINDOW_S: Final = 5  # the shorter window for a leader
+COMPLAINT_WINDOW_S: Final = 5  # the leader is judged on this shorter window
 
 
 class LocalHealth(NamedTuple):
-    """What only the driver knows of this server."""
+    """The facts about this server that the driver passes to the failure detector."""
 
-    has_requests: bool = False  # since the last tick
-    is_in_long_work: bool = False  # which may keep the event loop from answering for seconds
-    is_busy: bool = False  # it uses much of a core or network
+    has_requests: bool = False  # a request has arrived since the last tick
+    is_in_long_work: bool = False  # the event loop may be unable to answer for seconds
+    is_busy: bool = False  # the server's CPU or network load is high
     has_bad_disk: bool = False
     down_links: Collection[MemberId] = ()
-    old_peers: Collection[MemberId] = ()  # their version has no pings
-    unfit_peers: Collection[MemberId] = ()  # they would not campaign
-    is_loop_late: bool = False  # so answers may have arrived that are not read yet
+    old_peers: Collection[MemberId] = ()  # peers whose version does not support pings
+    unfit_peers: Collection[MemberId] = ()  # peers that would refuse to campaign
+    is_loop_late: bool = False  # the event loop lags, so answers may be waiting unread
 
 
 class CoreState(Protocol):
@@ -91,24 +101,31 @@ class FailureDetector:
         self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
         self.local = LocalHealth()
         self.contact = Contact(core.member_id, core.config)
-        self.is_asked = False  # about ``contact``, since the last tick; any thread may set it
-        self.now_ms = 0  # at the last call
+        # True if the application has asked about ``contact`` since the last tick. Any thread may
+        # set it.
+        self.is_asked = False
+        self.now_ms = 0  # the time passed to the latest call
         self._awake_since_ms = -math.inf  # the end of this server's last stall
-        self._active_ticks = self._joined_ticks = 0  # left
+        # For how many more ticks to ping, because of this server's requests and of another
+        # server's.
+        self._active_ticks = self._joined_ticks = 0
         self._ticks_since_ping = 0
         self._pings_count = 0
-        self._sent_view: tuple[object, ...] = (False, False, False, 0)  # its urgent part
+        # The problems that the last ping reported. When they change, a new ping is sent at once.
+        self._sent_view: tuple[object, ...] = (False, False, False, 0)
         # Set by the transfer policy: how long all servers refrain from another transfer.
         self.transfer_pause_s = 0
-        # The present term's leader, even while the core has given it up.
+        # The current term's leader. Unlike the core's field, it stays set when the leader is
+        # suspected.
         self.leader_id: MemberId | None = None
         self._term = self._led_since_ms = 0
-        self._doubt_ticks = 0  # since that leader last answered, or was seen to commit
+        self._doubt_ticks = 0  # ticks since the leader last answered or was seen to commit
         self._seen_commit_index = 0
         self.suspects_leader = False
         # The findings, as of the last ping.
         self.slow_peers: frozenset[MemberId] = frozenset()
-        self.network_delay_ms = 0  # to the leader, or from it to the nearest voter
+        # The round trip to the leader. On the leader itself: the round trip to the nearest voter.
+        self.network_delay_ms = 0
         self._finds_leader_slow = False
         self._cut_since_ms: Mapping[frozenset[MemberId], int] = {}
 
@@ -127,7 +144,8 @@ class FailureDetector:
         self._joined_ticks -= ticks
         self._ticks_since_ping += ticks
         if local.is_in_long_work:
-            ticks = 0  # answers may be waiting to be read
+            # Do not count this time as silence, because the peers' answers may be waiting unread.
+            ticks = 0
         for peer in self.peers.values():
             peer.silent_ticks += ticks * peer.is_awaited
         self._update_suspicion(ticks)
@@ -180,8 +198,9 @@ class FailureDetector:
         self._set_time(now_ms)
         if self._core.membership.is_voter(ping.sender):
             self.peers[ping.sender].on_report(ping, now_ms, self._awake_since_ms)
-        # The leader may be cut off from the only server with requests. It then joins a voter that
-        # pings all others. Nobody joins the leader in turn, so the pings still end.
+        # A server starts pinging when a peer has requests. The leader may be cut off from the only
+        # such peer, so it also starts when it is pinged by a voter that reaches all others. That
+        # second condition applies only to the leader, so the pings still end when the requests do.
         if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
@@ -191,20 +210,23 @@ class FailureDetector:
         return []
 
     def on_connected(self, member_id: MemberId) -> list[Ping]:
-        """Return a ping for a new connection's peer, if the last one may have been lost."""
+        """Return a new ping for a peer that has reconnected, if the last ping is unanswered.
+
+        That ping may have been lost with the old connection.
+        """
         peer = self.peers.get(member_id)
         is_lost = peer is not None and peer.is_awaited
         return [self._report(member_id, self.now_ms, is_answer=False)] if is_lost else []
 
     def on_partial_message(self, member_id: MemberId) -> None:
-        """Count part of a long message as an answer: the real one is queued behind it."""
+        """Count part of a long message as a sign of life. A ping's answer may be queued behind it."""
         if member_id in self.peers:
             self.peers[member_id].silent_ticks = self.peers[member_id].unheard_ticks = 0
         if member_id == self.leader_id:
             self._doubt_ticks = 0
 
     def on_append_reply(self, member_id: MemberId) -> None:
-        """Count a follower as heard: a ping may be queued behind the entries that it is sent."""
+        """Count an append reply as a sign of life. Our ping may be queued behind our entries."""
         if member_id in self.peers:
             self.peers[member_id].unheard_ticks = 0
 
@@ -215,7 +237,7 @@ class FailureDetector:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether it counts ticks for nothing: no ping is due, awaited, or to be repeated."""
+        """Whether the detector is idle: no ping is due, unanswered, or waiting to be repeated."""
         is_needed = self.is_active or self.is_asked or any(self._sent_view)
         if is_needed or self._ticks_since_ping < ASKED_TICKS:
             return False
@@ -252,14 +274,18 @@ class FailureDetector:
         )
 
     def reports(self) -> Iterator[Ping]:
-        """The voters' fresh reports of the present term."""
+        """Yield each voter's latest ping or answer, if it is recent and of the current term."""
         for peer in self.peers.values():
             report = peer.fresh_report(self.now_ms)
             if report is not None and report.term == self._core.term:
                 yield report
 
     def standing_report(self, member_id: MemberId) -> Ping | None:
-        """A peer's report of a lasting problem, which it repeats at each heartbeat even when idle."""
+        """Return a peer's latest ping or answer, if it is at most an election timeout old.
+
+        A peer with a lasting problem reports it once per heartbeat interval even when the cluster
+        is idle, so this longer age limit always covers such a report.
+        """
         config, peer = self._core.config, self.peers.get(member_id)
         age_ms_max = config.election_ticks_min * config.tick_ms
         return None if peer is None else peer.fresh_report(self.now_ms, age_ms_max)
@@ -290,22 +316,25 @@ class FailureDetector:
         )
 
     def _silence_ticks(self, peer: PeerHealth) -> float:
-        """How long a peer may be silent at least, going by its noise (rule 5)."""
+        """Return the ticks for which a peer may be silent, based on its longest recent delay."""
         config = self._core.config
         noise_ms = math.inf if self.local.is_loop_late else peer.noise_ms
         noise_ticks = noise_ms / config.tick_ms
         ticks = min(PING_TICKS + NOISE_FACTOR * noise_ticks, MARGIN_TICKS_MAX)
-        ticks = max(ticks, PING_TICKS + noise_ticks)  # the same stall must not depose it twice
+        # Despite the cap, wait out a stall as long as the last one, so that a recurring stall does
+        # not depose the leader again.
+        ticks = max(ticks, PING_TICKS + noise_ticks)
         return max(min(ticks, config.suspicion_ticks), config.suspicion_ticks_min)
 
     def _suspicion_ticks(self, leader: PeerHealth) -> float:
-        """How long this leader may be silent, going by its distance and its work."""
+        """Return the ticks for which the leader may be silent, based on its distance and load."""
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
         wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms
         if report is not None and report.is_busy:
-            # A stall that it has survived as the leader is load. An earlier one may have been a hang.
+            # A stall that the leader has survived in office is taken as normal for its load. A
+            # stall from before it led may have been a hang, and is left out.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
             busy_ms = LONGEST_ROUND_TRIPS_MIN * longest_ms
             if busy_ms > SECONDED_MS_MAX and any(each.suspects_leader for each in self.reports()):
@@ -357,7 +386,7 @@ class FailureDetector:
 
     @property
     def unreachable_bits(self) -> int:
-        """The voters that this server can't reach, as in ``Ping``."""
+        """A bit mask of the voters that this server can't reach. Bit n stands for voter n."""
         voters = self._core.membership.voters[:64]
         return sum(1 << at for at, each in enumerate(voters) if self.is_unreachable(each))
 
@@ -395,7 +424,11 @@ class FailureDetector:
         }
 
     def _delay_ms(self, peer: PeerHealth) -> int:
-        """The network's share of a round trip. Under load, even the shortest recent one has queued."""
+        """Return the part of the round trip to this peer that is due to the network.
+
+        Under load even the shortest recent round trip includes queueing, so the long-term minimum
+        is used instead.
+        """
         is_loaded = self.local.is_busy or (peer.report is not None and peer.report.is_busy)
         return peer.baseline_ms if is_loaded else peer.shortest_ms
 
@@ -421,7 +454,10 @@ def failures_tolerated_despite(
     alive: Collection[MemberId],
     membership: Membership,
 ) -> int:
-    """How many of the ``alive`` voters may fail, so that a full one still reaches a majority."""
+    """Return how many of the ``alive`` voters may fail, given the links that are cut.
+
+    After the failures, some voter other than the witness must still reach a majority.
+    """
 
     def can_serve(left: set[MemberId]) -> bool:
         return any(

@@ -1,7 +1,7 @@
 """The leader's volatile state for one term: follower progress and heartbeats (paper 5.3).
 
-The core makes a new ``Leadership`` when it wins an election, and drops it when it steps down. So
-nothing of one leadership can show in the next.
+The core makes a new ``Leadership`` when it wins an election, and drops it when it steps down. So no
+state can leak from one term into the next.
 
 For each follower the leader keeps a ``Progress``: up to where the two logs are known to be equal
 (matchIndex in the paper), and which entry to send next (nextIndex). A follower is in one of three
@@ -9,22 +9,22 @@ states:
 
     PROBE       The leader does not know yet where the logs agree. It sends one append and waits
                 for the answer. Each refusal says how far to go back.
-    REPLICATE   The logs agree. Entries are sent as soon as there are any, unless an append with
-                others still waits for its answer. If that answer is *late*, they are pipelined.
+    REPLICATE   The logs agree. New entries are sent at once, unless an earlier append is still
+                unanswered. If that answer is *late*, further appends are pipelined.
     SNAPSHOT    The follower needs entries that the leader's log has dropped. The driver sends it a
                 snapshot instead; meanwhile it gets heartbeats only.
 
-A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each
-heartbeat whether the logs meet by now.
+A witness (a voter that stores the log but no state) has no snapshot to send. As leader, it leaves
+such a follower in PROBE, marked as *stranded*, and probes it again with each heartbeat.
 
 ``raft/core/replication_policy.py`` decides when to call ``next_append_for_follower``. All entries
 accumulated by then share one message, and one write to the follower's disk.
 
-Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
-majority has answered round N, this server was still the leader when round N began. Reads rest on
-that (``raft/requests/read_index.py``). Every heartbeat interval all followers take part in a round.
-A round for reads asks no more of them than it needs, because there may be thousands of such rounds
-a second.
+Heartbeats come in numbered *rounds*. The leader sends the number, and the follower's answer repeats
+it. If a majority has answered round N, this server was still the leader when round N began.
+Linearizable reads rely on that (``raft/requests/read_index.py``). Once per heartbeat interval, a
+round goes to all followers. A round for reads goes only to as many followers as a majority needs,
+because there may be thousands of such rounds a second.
 
 Only the core and its driver use this module. No I/O.
 """
@@ -51,13 +51,15 @@ from raft.core.messages import (
 )
 from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 
-# Appends with entries that may wait for their answer at one follower. While one waits, entries
-# gather for the next. With sixteen, most messages carried a single entry under load.
+# How many appends with entries may be unanswered at one follower. While one is in flight, new
+# entries accumulate for the next. With a higher limit, most messages would carry a single entry.
 INFLIGHT_MESSAGES_MAX = 1
-# The limits when the answer is late: the follower is far away, or its disk is slow. It applies what
-# the others have committed from memory, and acknowledges only what its disk has.
+# The limit that applies instead when the answer is late, because the follower is far away or its
+# disk is slow. Pipelining lets such a follower apply committed entries from memory, although it
+# acknowledges only what is on its disk.
 PIPELINED_MESSAGES_MAX = 4096
-# How long a follower's subscription to commits lasts: see raft/requests/commit_subscription.py.
+# How long the leader sends every commit at once to a follower that has subscribed to commits. See
+# raft/requests/commit_subscription.py.
 SUBSCRIPTION_TICKS = 300
 
 
@@ -76,8 +78,8 @@ class ProgressState(Enum):
 class Progress:
     """The leader's view of one follower's replication progress.
 
-    Invariants: match_index < next_index. The log holds next_index, or will, or the state is
-    SNAPSHOT.
+    Invariants: match_index < next_index. Unless the state is SNAPSHOT, the entry at next_index has
+    not been compacted: it is in the log, or is the next one to be appended.
     """
 
     def __init__(self, next_index: int, now_ticks: int) -> None:
@@ -90,26 +92,30 @@ class Progress:
         self.probe_sent = False
         # SNAPSHOT: the driver has not begun to send the snapshot yet.
         self.snapshot_due = False
-        # This leader is a witness, and its log does not reach back to the follower's.
+        # True if this leader is a witness and has dropped entries that the follower needs. A
+        # witness has no snapshot to send instead.
         self.is_stranded = False
-        # When this witness last asked it to take over.
+        # When this leader, if it is a witness, last sent the follower TimeoutNow.
         self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
-        # Somebody there waits for the commits up to this index; for all, while it is subscribed. The
-        # first commit of a term settles the writes that it forwarded to earlier leaders.
+        # A request on the follower waits for the commits up to this index, so they are sent without
+        # delay. It is infinite while the follower subscribes to all commits. It starts at the
+        # term's first entry, whose commit decides the outcome of writes forwarded to earlier
+        # leaders.
         self.awaited_index: float = next_index
         self.subscribed_until_ticks = 0
-        # For raft/core/replication_policy.py: whether the last commit did not need this follower,
-        # when it was last sent entries, and when its delay ends.
+        # Used by raft/core/replication_policy.py. A follower is a spare if the last commit did not
+        # need it. The two times say when it was last sent entries, and until when new ones may be
+        # held back.
         self.is_spare = False
         self.sent_s = self.delay_end_s = -math.inf
-        # The newest round when match_index last grew. A follower that rejects a later append which
-        # starts no higher than match_index has lost data: an old copy of its directory was
-        # restored, or its disk lied.
+        # The heartbeat round in which match_index last grew. If the follower rejects an append of a
+        # later round at or below match_index, it has lost data: an old copy of its directory was
+        # restored, or its disk did not honor a sync.
         self.matched_round = 0
         self.has_lost_entries = False
-        # The newest round that it is asked to answer, that was sent, and that was answered.
+        # The newest heartbeat round that the follower should be sent, was sent, and has answered.
         self.due_round = 0
         self.sent_round = 0
         self.acked_round = 0
@@ -117,8 +123,9 @@ class Progress:
         self.disk_space = DiskSpace.PLENTY
         # When it last answered, in ticks of this server.
         self.heard_ticks = now_ticks
-        # For learners, see raft/core/learners.py: where the present round of catching up ends, when it
-        # began, and since when this follower gets the log: after its first snapshot, if it needs one.
+        # Used for learners (raft/core/learners.py): the index that ends the current catch-up round,
+        # when that round began, and since when the learner has been receiving the log. The last of
+        # these restarts when the learner has installed its first snapshot.
         self.catch_up_index = next_index - 1
         self.catch_up_since_ticks = now_ticks
         self.followed_since_ticks = now_ticks
@@ -135,7 +142,7 @@ class Progress:
         return self.state is ProgressState.PROBE and not self.probe_sent
 
     def may_pipeline_entries(self, last_index: int) -> bool:
-        """Like ``may_send_entries``, if the answer to the appends in flight is late."""
+        """Whether another append with entries may be sent while earlier ones are unanswered."""
         is_within_limits = (
             0 < len(self.inflight) < PIPELINED_MESSAGES_MAX
             and self._inflight_bytes < PIPELINED_BYTES_MAX
@@ -143,9 +150,9 @@ class Progress:
         return is_within_limits and self.next_index <= last_index
 
     def needs_empty_append(self, commit_index: int) -> bool:
-        """Whether an append without entries is due: for a new round, or a new commit index.
+        """Whether an append without entries is due, to carry a new heartbeat round or commit index.
 
-        A commit index counts only as far as the follower has the entries.
+        A commit index is news only up to the last entry that the follower was sent.
         """
         if self.sent_round < self.due_round:
             return True
@@ -182,7 +189,10 @@ class Progress:
         return advanced
 
     def probe_from(self, next_index: int) -> None:
-        """Forget what is in flight, and search from ``next_index``, but never below match_index."""
+        """Enter the PROBE state at ``next_index``, and forget the appends in flight.
+
+        The probe never starts at or below match_index.
+        """
         self.state = ProgressState.PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self.probe_sent = False
@@ -207,10 +217,10 @@ class Progress:
 
 
 class Leadership:
-    """The leader's state for one term. Other servers have an empty one, of term 0.
+    """The leader's state for one term. A server that does not lead has an empty one, of term 0.
 
-    Its followers are the other members, and for a while servers that are not (yet, or any more)
-    members.
+    The leader replicates to all other members. For a limited time it also replicates to servers
+    that were removed or are about to be added.
     """
 
     def __init__(
@@ -224,40 +234,43 @@ class Leadership:
         is_witness: bool = False,
     ) -> None:
         """``log_events`` collects messages for the operator's log."""
-        self._member_id = member_id  # of this server
-        self._is_witness = is_witness  # this server
+        self._member_id = member_id  # this server's id
+        self._is_witness = is_witness  # whether this server is a witness
         self.config = config
         self.log = log
         self.log_events = log_events
         self.term = term
-        self.first_index = log.last_index + 1  # of the first entry of this term
+        self.first_index = log.last_index + 1  # the index of this term's first entry
         self.membership = Membership()
         self.progress: dict[MemberId, Progress] = {}
-        self._voters: list[Progress] = []  # of the other voters
-        self._has_vote = False  # this leader
+        self._voters: list[Progress] = []  # the progress of the other voters
+        self._has_vote = False  # False if this leader has removed itself
         self.now_ticks = 0  # since this leadership began
-        self.round = 0  # the newest that has begun
-        # When the last round for all began, and the newest round at the last tick.
+        self.round = 0  # the newest heartbeat round that has begun
+        # When the last round to all followers began, and the value of ``round`` at the last tick.
         self._round_began_ticks = 0
         self._round_at_tick = 0
-        # How long a round has waited for a majority, and the confirmed round when that began.
+        # For how many ticks a round has waited for a majority without any progress, and the value
+        # of ``confirmed_round`` at the last tick.
         self.unconfirmed_ticks = self._confirmed_at_tick = 0
-        # The newest round that has begun for reads, and the newest that a read waits for.
+        # The newest round that was started for reads, and the newest round that a read waits for.
         self._read_round = self._wanted_round = 0
-        # Followers that are no members: until when they get the log, and their match_index when
-        # that was decided.
+        # The followers that are not members. Each has the tick until which it gets the log, and its
+        # match_index when that deadline was set.
         self._non_members: dict[MemberId, tuple[int, int]] = {}
         self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
         self._uncommitted_bytes = 0
-        # A follower waits for a commit that the replication policy has not seen yet. Any thread may
-        # read it.
+        # True if a follower waits for a new commit index, and the replication policy has not run
+        # since. Any thread may read this field.
         self.has_awaited_commit = False
         self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
-        self.next_transferees: list[MemberId] = []  # tried in this order if that one fails
+        self.next_transferees: list[MemberId] = []  # tried in order if the transferee fails
         self.transfer_until_ticks = 0
-        self.steps_down_after_transfer = False  # even if that fails
-        self._next_successor_ticks = 0  # when this witness may ask another server to take over
-        # The commit index of one or two election timeouts ago, and the one that takes its place next.
+        self.steps_down_after_transfer = False  # step down even if the transfer fails
+        # On a witness: the earliest tick at which it may send TimeoutNow again.
+        self._next_successor_ticks = 0
+        # Two samples of the commit index, taken an election timeout apart. The first one is
+        # therefore between one and two election timeouts old.
         self._earlier_commits = log.commit_index, log.commit_index
 
     # ---- Uncommitted entries ----
@@ -269,8 +282,13 @@ class Leadership:
         self._uncommitted_bytes += size_bytes
 
     def record_committed(self, index: int) -> None:
-        """Before the commit index moves to ``index``: note who lacks the entries, and who waits."""
-        # Beside a witness, full nodes are no spares: it would have to lead after a failover.
+        """Update the bookkeeping just before the commit index moves to ``index``.
+
+        Followers that the commit did not need become spares, whose entries may be sent with a
+        delay. Also note whether a follower waits for this commit.
+        """
+        # In a cluster with a witness, only the witness may be a spare. If the other node with the
+        # data lagged, the witness would have to lead after a failover, and it can't serve.
         witness_id = self.membership.witness_id
         for member_id, progress in self.progress.items():
             progress.is_spare = progress.match_index < index and witness_id in (None, member_id)
@@ -287,14 +305,14 @@ class Leadership:
     # ---- Followers where somebody waits ----
 
     def await_commit(self, member_id: MemberId, index: int) -> None:
-        """Record that a read or a write of this follower waits until it has applied ``index``."""
+        """Record that a request on this follower waits until the follower has applied ``index``."""
         if (progress := self.progress.get(member_id)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
             if progress.sent_commit < index <= self.log.commit_index:
                 self.has_awaited_commit = True
 
     def subscribe(self, subscription: CommitSubscription) -> None:
-        """Record that somebody waits for every commit, until the subscription expires."""
+        """Send every commit without delay to the subscribed followers, until the subscription ends."""
         for member_id, progress in self.progress.items():
             if subscription.is_for_all or member_id == subscription.sender:
                 progress.awaited_index = math.inf
@@ -314,7 +332,8 @@ class Leadership:
         for member_id in self.progress:
             if membership.get(member_id) is None and member_id not in self._non_members:
                 self._extend_non_member_deadline(member_id)
-        self._start_read_round()  # the servers that have not answered may no longer be needed
+        # The new majority may not need the servers that have held up the last read round.
+        self._start_read_round()
 
     def _add_follower(self, member_id: MemberId) -> None:
         if member_id not in self.progress:
@@ -324,9 +343,9 @@ class Leadership:
     def replicate_to_non_member(self, member_id: MemberId) -> None:
         """Replicate to this server for a while, if it is not a member.
 
-        It contacted us, so it either does not know that it was removed, or will be a member soon.
-        Only the log can inform it: without the entry that removed it, it would request votes
-        forever.
+        The server has contacted us, so it either does not know that it was removed, or will be a
+        member soon. Only the log can inform it. Without the entry that removed it, it would request
+        votes forever.
         """
         if self.term and self.membership.get(member_id) is None:
             self._add_follower(member_id)
@@ -356,7 +375,10 @@ class Leadership:
         self._include_all_in_round()
 
     def round_for_read(self) -> int:
-        """The round that a read which arrives now has to wait for. It begins now, or soon."""
+        """Return the heartbeat round that must be confirmed for a read that arrives now.
+
+        The round begins at once, or as soon as the previous read round is confirmed.
+        """
         # The round has to begin after the read arrived. An answer to an earlier heartbeat would
         # prove that this server led then, and a newer leader may have answered writes since.
         self._wanted_round = self.round + 1
@@ -364,9 +386,10 @@ class Leadership:
         return self._wanted_round
 
     def _start_read_round(self) -> None:
-        """Begin a round if reads wait for one, and a majority has answered their last.
+        """Begin a heartbeat round if reads wait for one and the previous read round is confirmed.
 
-        It is only for as many voters as a majority needs: those that answered last.
+        The round goes only to as many voters as a majority needs. The voters that have answered the
+        most recent rounds are chosen.
         """
         if self._wanted_round <= self.round or self.confirmed_round < self._read_round:
             return
@@ -388,7 +411,9 @@ class Leadership:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
         for progress in self.progress.values():
             if progress.subscribed_until_ticks == self.now_ticks:
-                progress.awaited_index = self.log.last_index  # which covers its own requests
+                # The subscription has expired. The follower's pending requests may still wait for
+                # any entry that is in the log now.
+                progress.awaited_index = self.log.last_index
         confirmed_round = self.confirmed_round
         is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
         self.unconfirmed_ticks = self.unconfirmed_ticks + 1 if is_stuck else 0
@@ -396,7 +421,8 @@ class Leadership:
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif confirmed_round < self._round_at_tick:
-            self._include_all_in_round()  # the ones that a read round has asked do not answer
+            # The followers chosen for a read round have not answered for a tick, so ask all.
+            self._include_all_in_round()
         self._round_at_tick = self.round
 
     def next_append_for_follower(
@@ -407,13 +433,15 @@ class Leadership:
         is_late: bool = False,
         is_delaying: bool = False,
     ) -> AppendEntries | DiskReadNeeded | SnapshotDue | None:
-        """The next append for this follower, with all entries accumulated for it.
+        """Return the next append for this follower, with the entries that have accumulated for it.
 
-        May instead return what the driver must do first, or None if there is nothing to send.
+        Return DiskReadNeeded or SnapshotDue if the driver has to act first, and None if there is
+        nothing to send.
 
-        ``send_commit``: send a new commit index even without entries. ``is_late``: don't wait for
-        the answer to the appends in flight. ``is_delaying``: let work accumulate for this follower,
-        so a spare gets no entries, and another follower gets them without a new commit index.
+        With ``send_commit``, a new commit index is sent even without entries. With ``is_late``,
+        entries are sent although earlier appends are unanswered. With ``is_delaying``, work is left
+        to accumulate: a spare (a follower that the last commit did not need) gets no entries, and
+        any other follower gets entries without the new commit index.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -427,7 +455,8 @@ class Leadership:
                 return DiskReadNeeded(progress.next_index, self.log.stable_index)
             return self._append(member_id, progress, entries, commit_index)
         if send_entries and is_late and progress.may_pipeline_entries(self.log.last_index):
-            # Only from memory: a follower that catches up from the disk sets its own pace.
+            # Only entries in memory are pipelined. A follower so far behind that its entries come
+            # from disk gets one append at a time.
             newest = self.log.entries(progress.next_index, self.config.append_bytes_max)
             if newest is not None:
                 return self._append(member_id, progress, newest, commit_index)
@@ -440,9 +469,10 @@ class Leadership:
     def append_from_disk_entries(
         self, member_id: MemberId, entries: Sequence[Entry]
     ) -> AppendEntries | None:
-        """Like ``next_append_for_follower``, with entries that the driver has read from disk.
+        """Return an append with the entries that the driver has read from disk for this follower.
 
-        None if the follower needs others by now: the term is new, or it has answered meanwhile.
+        Return None if the entries are no longer the right ones, because the term or the follower's
+        progress has changed during the read.
         """
         progress = self.progress.get(member_id)
         if progress is None or not entries or entries[0].index != progress.next_index:
@@ -456,12 +486,13 @@ class Leadership:
     def _append(
         self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...], commit_index: int
     ) -> AppendEntries:
-        # Entries get an answer anyway, so the round goes along with them.
+        # An append with entries is answered anyway, so it carries the newest heartbeat round even
+        # if this follower was not chosen for that round.
         is_due = progress.sent_round < (self.round if entries else progress.due_round)
         heartbeat = self.round if is_due else 0
         progress.sent_round = max(progress.sent_round, heartbeat)
         if progress.state is ProgressState.SNAPSHOT:
-            # A sign of life, no more: we don't know where the logs agree.
+            # Send a bare heartbeat, because the leader does not know where the logs agree.
             return AppendEntries(self._member_id, member_id, self.term, 0, 0, (), 0, heartbeat)
         prev_index = progress.next_index - 1
         progress.record_sent(prev_index, entries, commit_index)
@@ -482,9 +513,11 @@ class Leadership:
         progress = self.progress.get(member_id)
         if progress is None:
             return
-        progress.sent_round = 0  # the message of the present round may be lost too: repeat it
+        # The heartbeat of the current round may have been lost too, so send it again.
+        progress.sent_round = 0
         progress.due_round = self.round
-        if progress.state is not ProgressState.SNAPSHOT:  # the driver repeats or ends a snapshot
+        # A snapshot transfer is left alone, because the driver retries or ends it.
+        if progress.state is not ProgressState.SNAPSHOT:
             next_index = progress.match_index + 1 if progress.match_index else progress.next_index
             self._probe_from(progress, next_index)
 
@@ -496,7 +529,8 @@ class Leadership:
     def _on_entries_compacted(self, progress: Progress) -> None:
         """Handle a follower whose next entry is no longer in the log."""
         if self._is_witness:
-            # It may yet install a state that the last leader has sent.
+            # A witness has no snapshot to send. It keeps probing, because the follower may still
+            # install a snapshot that the previous leader sent.
             progress.probe_from(self.log.first_index)
             progress.probe_sent = progress.is_stranded = True
         else:
@@ -512,13 +546,17 @@ class Leadership:
                 self._on_entries_compacted(progress)
 
     def snapshot_started(self, member_id: MemberId) -> None:
-        """Record that a snapshot is being sent. Meanwhile ``next_append_for_follower`` returns heartbeats."""
+        """Record that the driver has begun to send this follower a snapshot.
+
+        Until the transfer ends, ``next_append_for_follower`` returns only heartbeats.
+        """
         self.progress[member_id].snapshot_due = False
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        """Record that this follower installed the snapshot at ``index``; None: the transfer failed.
+        """Record that this follower has installed the snapshot at ``index``.
 
-        After a failure the leader probes the follower again, which can take a heartbeat.
+        An ``index`` of None means that the transfer failed. The leader then probes the follower
+        again, which may have to wait for the next heartbeat.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -559,8 +597,8 @@ class Leadership:
         if reply.success:
             return progress.record_match(reply.match_index, self.round)
         if reply.prev_index <= progress.match_index:
-            # The logs are known to agree there. Most often this refusal is older than that
-            # knowledge.
+            # The follower rejects an index that it has acknowledged. Usually the rejection is just
+            # an old message. If it answers a later round, the follower has lost entries.
             if reply.round > progress.matched_round:
                 self._record_lost_entries(reply.sender, progress)
         elif progress.state is ProgressState.REPLICATE or (
@@ -574,8 +612,8 @@ class Leadership:
     def _record_lost_entries(self, member_id: MemberId, progress: Progress) -> None:
         """Stop counting on a follower that has lost entries which it acknowledged.
 
-        A server that forgets may vote for a leader that lacks committed entries. So this one gets
-        no more entries in this leadership: its match_index stays, and every append is refused.
+        A server that has lost entries may vote for a leader that lacks committed ones. The leader
+        does not repair it in this term: its match_index is kept, so it refuses every append.
         """
         if not progress.has_lost_entries and (member := self.membership.get(member_id)) is not None:
             progress.has_lost_entries = True
@@ -612,9 +650,10 @@ class Leadership:
 
     @property
     def failures_tolerated(self) -> int:
-        """How many voters may fail, with a majority left that can take part in a commit now.
+        """How many more voters may fail while a majority can still commit.
 
-        A witness is no majority alone, so one full voter that keeps up is always among those left.
+        Only voters that can acknowledge entries now are counted. A witness alone is never a
+        majority, so the remaining voters always include an up-to-date one with the data.
         """
         serving = filter(self._can_acknowledge, self.active_members)
         return max(0, sum(map(self.membership.is_voter, serving)) - self.membership.quorum)
@@ -630,28 +669,33 @@ class Leadership:
         """Whether this follower has all that was committed one or two election timeouts ago."""
         progress = self.progress[member_id]
         receives_entries = progress.state is not ProgressState.SNAPSHOT
-        # Between two attempts to send a snapshot, its state is PROBE.
+        # A follower that needs compacted entries is in PROBE between two attempts to send it a
+        # snapshot, so check its index as well as its state.
         needed_index = max(self._earlier_commits[0], self.log.first_index - 1)
         return receives_entries and progress.match_index >= needed_index
 
     @property
     def full_voters(self) -> list[MemberId]:
-        """The other voters that answer, and have a state."""
+        """The other voters that were heard recently and hold the data, which a witness does not."""
         voters = self.membership.full.voters
         return [each for each in self.active_members if each != self._member_id and each in voters]
 
     def has_up_to_date_full_voter(self, changed: Membership) -> bool:
-        """Whether a full voter of ``changed`` has all committed entries. A witness drops them."""
+        """Whether a voter of ``changed`` other than the witness has all committed entries.
+
+        The witness does not count, because it drops old entries and keeps no state.
+        """
         return any(
             each == self._member_id or self.progress[each].match_index >= self.log.commit_index
             for each in changed.full.voters
         )
 
     def pick_witness_successor(self, voters: Sequence[MemberId]) -> MemberId | None:
-        """On a witness: which of these voters to send TimeoutNow to, if one has the whole log.
+        """Return the voter to which this witness should transfer its leadership now, or None.
 
-        The log need not be committed: that may take a voter that needs a snapshot. If the transfer
-        fails, the voters are tried in turn, as one may be ineligible.
+        The voter must have the whole log. The log need not be committed, because a commit may
+        depend on a voter that needs a snapshot, which a witness can't send. Repeated calls try the
+        voters in turn, since one of them may be unwilling to campaign.
         """
         last_index, progress = self.log.last_index, self.progress
         able = [each for each in voters if progress[each].match_index == last_index]
@@ -675,13 +719,14 @@ class Leadership:
         return DiskSpace(DiskSpace.NONE - self.membership.majority_index(left))
 
     def voters_with_disk_space(self, own: DiskSpace) -> list[MemberId]:
-        """The voters under which more could be written than under this leader, the roomiest first.
+        """Return the voters that would accept more writes as leader, the most free space first.
 
-        There are none if a majority's disks are as full as the leader's ``own``.
+        ``own`` is this leader's disk space. The list is empty if the majority's disks are just as
+        full, because a transfer would not help then.
         """
         if not self.term or own is DiskSpace.PLENTY or self._majority_disk_space(own) >= own:
             return []
-        # A follower that has acknowledged nothing yet has not said either what its disk has left.
+        # A follower that has acknowledged nothing yet may not have reported its disk space.
         known = (each for each in self.full_voters if self.progress[each].match_index)
         roomier = (each for each in known if self.progress[each].disk_space < own)
         return sorted(roomier, key=lambda each: self.progress[each].disk_space)

@@ -7,8 +7,9 @@ entries that the log held when the round began; meanwhile the log grows, and the
 with what was added. A round that takes less than an election timeout shows that the learner is
 close enough, and it becomes a voter.
 
-A learner that is unreachable for too long, or never catches up, is dropped from the membership. Its
-first snapshot may take any time, as that depends on the size of the state. Further ones count.
+A learner that is unreachable for too long, or never catches up, is dropped from the membership. The
+time for its first snapshot is not limited, because it depends on the size of the state. The time
+for further snapshots counts towards the limit.
 
 The leader asks ``next_learner_change`` at every tick at which the membership may change. No I/O.
 """
@@ -35,10 +36,14 @@ def next_learner_change(leadership: Leadership) -> Membership | None:
 
 
 def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
-    """Whether its round took less than a timeout. If it took longer, the next round begins."""
+    """Whether the learner has finished a catch-up round within an election timeout.
+
+    If it has finished the round but took longer, begin the next round.
+    """
     if progress.match_index < progress.catch_up_index or not progress.match_index:
         return False
-    # It must also have answered just now: a dead voter would only make majorities harder to get.
+    # The learner must also have answered recently. A dead voter would make majorities harder to
+    # get.
     oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
     if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
         return True
@@ -51,7 +56,8 @@ def _reason_to_drop(leadership: Leadership, member: Member, progress: Progress) 
     """Why this learner should be dropped; "" if it still has time."""
     now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
-        # Most often its address was mistyped. It does no harm, but nobody else can have its name.
+        # Most often its address was mistyped. Such a learner does no harm, but it keeps its name
+        # from being used again.
         return (
             f"it could not be reached for too long. If {member.host} with peer port "
             f"{member.peer_port} is not its address, add it again"

@@ -9,36 +9,38 @@ from typing import Final
 
 # ---- One step of the event loop, during which it serves nobody else ------------------------------
 
-# A step yields after this long, and waits no longer for the state machine's lock. If applying an
-# entry lasts longer, another thread takes over the loop.
+# One step of the event loop yields after this long, and waits at most this long for the state
+# machine's lock. If applying an entry takes longer, another thread takes over the loop.
 STEP_S_MAX: Final = 0.05
-SLOW_STEP_S: Final = 2 * STEP_S_MAX  # is logged, as etcd logs an apply that takes as long
+# A step that takes this long is logged. etcd uses the same threshold for a slow apply.
+SLOW_STEP_S: Final = 2 * STEP_S_MAX
 
-# The short commands that a step receives from one client, or applies.
+# The total size of the short commands that one step receives from one client, or applies.
 STEP_BYTES_MAX: Final = 64 * 1024
 # Commands share an entry up to this size, so that one step can apply it with the entries around it.
 SHARED_ENTRY_BYTES_MAX: Final = STEP_BYTES_MAX * 3 // 4
-# A single request or entry. Most of this size are one long value or a chunk, and copying those
-# takes less time than waking another thread.
+# The largest single request or entry that the event loop handles itself. An item of this size is
+# usually one long value or a chunk, and copying it takes less time than waking another thread.
 STEP_ITEM_BYTES_MAX: Final = 8 * STEP_BYTES_MAX
 
 # ---- One append, behind which a heartbeat may have to wait ---------------------------------------
 
-# The entries of one message or of one read from the disk, unless a single entry is larger. The
-# limit of forwarded writes and of the application's messages too, as they share the link.
+# The total size of the entries in one message or one read from disk, unless a single entry is
+# larger. Forwarded writes and the application's messages have the same limit, because they share
+# the link.
 APPEND_BYTES_MAX: Final = 1024 * 1024
-# A longer command is logged in chunks (raft/requests/chunked_writes.py). The margin is for a key.
+# A longer command is logged in chunks (raft/requests/chunked_writes.py). The extra 4 KiB let a
+# value of exactly APPEND_BYTES_MAX fit in one entry together with its key.
 CHUNK_THRESHOLD_BYTES: Final = APPEND_BYTES_MAX + 4 * 1024
-# On a link of 10 Mbit/s, other writes wait 0.2 s for a chunk.
+# The size of a chunk. On a link of 10 Mbit/s, one chunk delays other writes by 0.2 s.
 LOG_CHUNK_BYTES: Final = APPEND_BYTES_MAX // 4
-# The appends in flight to a follower whose answer is late.
+# The total size of the unanswered appends to a follower while they are pipelined.
 PIPELINED_BYTES_MAX: Final = 8 * APPEND_BYTES_MAX
-# The newest entries stay in memory, so that what is in flight can be sent again without the disk.
+# This much of the log stays in memory, so appends in flight can be resent without a disk read.
 WINDOW_BYTES_MAX: Final = 2 * PIPELINED_BYTES_MAX
-# The application's messages that are queued for a slow peer. More are dropped.
+# The total size of the application's messages queued for a slow peer. Further ones are dropped.
 APP_MESSAGES_BYTES_MAX: Final = 16 * APPEND_BYTES_MAX
 
 assert LOG_CHUNK_BYTES < STEP_ITEM_BYTES_MAX < CHUNK_THRESHOLD_BYTES  # the loop applies chunks
-PINNED_FACTOR: Final = (
-    4  # for a follower that lags, the log on disk may grow to this many times its size
-)
+# To keep entries for a lagging follower, the log on disk may grow to this many times its limit.
+PINNED_FACTOR: Final = 4

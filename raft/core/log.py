@@ -8,9 +8,9 @@
 
 Rule 1: ``append`` only adds after the last entry. Only ``truncate_from`` removes entries, and never
 a committed one.
-Rule 2: an entry leaves memory only when it is durable, and mostly when it is applied too. The
-driver reads older ones from disk; ``entries`` returns None for them, so that the core never touches
-a file.
+Rule 2: an entry leaves memory only when it is durable, and usually only when it is also applied.
+The entries in memory are called the *window*. ``entries`` returns None for older ones, and the
+driver reads them from disk, so that the core never touches a file.
 Rule 3: ``term_at`` knows the term of every entry in the log, in memory or not. Equal terms come in
 runs, so even a year of elections is a short list.
 Rule 4: entries that a durable state covers may be dropped at the front (``compact``). The index
@@ -27,8 +27,9 @@ from collections.abc import Sequence
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
 from raft.core.limits import WINDOW_BYTES_MAX
 
-# Unapplied entries may take this many times the window: as much as may be uncommitted. More
-# accumulates only if applying is very slow or has halted, and would exhaust memory.
+# Unapplied entries may fill this many times the memory budget, which equals the limit on
+# uncommitted entries. More accumulate only if applying is very slow or has halted. They are then
+# evicted, because they would exhaust memory.
 UNAPPLIED_FACTOR = 8
 
 
@@ -58,10 +59,11 @@ class RaftLog:
         self.commit_index = first_index - 1
         # Durable on this server's disk up to here; never above last_index.
         self.stable_index = last_index
-        # Handed out in a Ready, so on its way to the disk. stable_index <= this <= last_index.
+        # The last index that a Ready has carried to the disk. It lies between stable_index and
+        # last_index.
         self._submitted_index = last_index
-        # (first index, term) of each run of equal terms, by ascending index. The first run begins
-        # with the base.
+        # The first index and the term of each run of equal terms, by ascending index. The first run
+        # begins at the base, which is the index before first_index.
         self._run_starts = [first_index - 1, *(start for start, _ in term_runs)]
         self._run_terms = [base_term, *(term for _, term in term_runs)]
         # Entries _window_first..last_index.
@@ -73,11 +75,14 @@ class RaftLog:
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry, or of the base if there is none."""
+        """The term of the last entry. If the log is empty, the term of the last compacted entry."""
         return self._run_terms[-1]
 
     def term_at(self, index: int) -> int:
-        """The term of the entry at ``index``, or of the base. IndexError anywhere else."""
+        """Return the term of the entry at ``index``, which may be as low as first_index - 1.
+
+        Raises IndexError for an index outside that range.
+        """
         if not self.first_index - 1 <= index <= self.last_index:
             held = f"{self.first_index} to {self.last_index}"
             raise IndexError(f"no entry {index}: the log holds {held}")
@@ -88,22 +93,26 @@ class RaftLog:
     def matches(self, index: int, term: int) -> bool:
         """Whether this log agrees with one that has ``term`` at ``index``.
 
-        Before the base it always does: what was there is committed, so every leader has the same.
+        An index in the compacted part always matches: those entries are committed, so every leader
+        has the same ones.
         """
         if index > self.last_index:
             return False
         return index < self.first_index - 1 or self.term_at(index) == term
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends there is at least as up to date as ours. Source: paper 5.4.1."""
+        """Whether a log with this last index and term is at least as up to date as ours.
+
+        Source: paper 5.4.1.
+        """
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def last_index_up_to_term(self, index: int, term: int) -> int:
         """The highest index <= ``index`` whose entry's term is <= ``term``.
 
-        Leader and follower use it to find where their logs agree: each step skips a whole term
-        instead of a single entry (paper 5.3). A result before the base is a guess, because the
-        terms there are not known any more.
+        Leader and follower use it to find where their logs agree. Each step skips a whole term
+        instead of a single entry (paper 5.3). A result below first_index - 1 is a guess, because
+        the terms of compacted entries are not known.
         """
         index = min(index, self.last_index)
         while index >= self.first_index - 1 and self.term_at(index) > term:
@@ -158,18 +167,21 @@ class RaftLog:
             self._evict_cached_entries(first_index - self._window_first)
 
     def reset(self, index: int, term: int) -> None:
-        """Empty the log. It goes on after ``index``, which a durable state covers."""
+        """Empty the log, and continue it after ``index``, which a saved state covers."""
         self.first_index = self._window_first = index + 1
         self.last_index = self.commit_index = self.stable_index = self._submitted_index = index
         self._run_starts, self._run_terms = [index], [term]
         self._window, self._window_bytes = [], 0
 
     def entries(self, first: int, bytes_max: int) -> tuple[Entry, ...] | None:
-        """Entries from ``first``: at least one, more up to ``bytes_max``. None: not in memory."""
+        """Return entries from ``first`` on, up to ``bytes_max`` bytes but at least one.
+
+        Return None if the entry at ``first`` is no longer in memory.
+        """
         if first < self._window_first:
             return None
         start = first - self._window_first
-        if self._window_bytes <= bytes_max:  # the usual case, without adding up
+        if self._window_bytes <= bytes_max:  # the usual case: everything fits
             return tuple(self._window[start:])
         total = 0
         for position in range(start, len(self._window)):
@@ -199,10 +211,10 @@ class RaftLog:
                 self.trim(self._applied_index)
 
     def trim(self, applied_index: int) -> None:
-        """Evict durable, applied entries once the window is over its budget.
+        """Evict durable, applied entries from memory if they take more than the budget.
 
-        If it is far over, evict unapplied ones too. Trims to half the budget, so that the cost of
-        moving the list is paid rarely.
+        If they take far more, evict unapplied entries too. Eviction goes down to half the budget,
+        so that the list has to be shifted only rarely.
         """
         self._applied_index = applied_index
         if self._window_bytes <= self._window_bytes_max:
@@ -219,7 +231,7 @@ class RaftLog:
 
     @property
     def is_applying_behind(self) -> bool:
-        """Whether the window is over its budget while committed entries wait to be applied."""
+        """Whether the entries in memory exceed their budget while committed ones are unapplied."""
         is_over = self._window_bytes > self._window_bytes_max
         return is_over and self._applied_index < self.commit_index
 

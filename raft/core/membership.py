@@ -32,8 +32,8 @@ class Identity(NamedTuple):
     node_id: str
 
 
-# Every commit waits for a majority, so more voters make it slower. Seven tolerate three failures;
-# copies of the data elsewhere help against worse.
+# Every commit waits for a majority, so more voters make it slower. Seven voters tolerate three
+# failures. Against larger disasters, keep copies of the data elsewhere.
 VOTERS_MAX = 7
 
 
@@ -43,11 +43,12 @@ class Member(NamedTuple):
     member_id: MemberId
     node_id: str
     host: str
-    port: int  # clients
+    port: int  # the port for clients
     peer_port: int
     voter: bool  # False: a learner, which holds the data but has no vote (thesis 4.2.1)
     stays_learner: bool = False  # never given a vote
-    witness: bool = False  # it keeps the newest log, but no state: see ``raft/apply/witness.py``
+    # A witness votes and stores the newest entries, but has no state (``raft/apply/witness.py``).
+    witness: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ class Membership:
         return reached[self.quorum - 1] if reached else 0
 
     def reason_not_to_add(self, newcomer: Member) -> str:
-        """Why this member can't be added or move to these addresses; "" if it can."""
+        """Return why ``newcomer`` can't be added, or can't move to its new addresses; "" if it can."""
         others = [m for m in self.members if m.member_id != newcomer.member_id]
         if sum(not m.stays_learner for m in others) >= VOTERS_MAX and not newcomer.stays_learner:
             return (
@@ -167,9 +168,9 @@ class Snapshot(NamedTuple):
     """Snapshot metadata: the log position of a saved state, and the membership there."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which no one needs here
-    term: int  # of the entry at ``index``
+    term: int  # the term of the entry at ``index``
     membership: Membership
-    membership_index: int  # of the entry that brought the membership; at most ``index``
+    membership_index: int  # the index of the membership's entry; at most ``index``
 
 
 _NO_MEMBERSHIP = (0, Membership())  # before the first change
@@ -183,9 +184,9 @@ class MembershipLog:
     """
 
     def __init__(self, member_id: MemberId, changes: Iterable[tuple[int, Membership]]) -> None:
-        self._member_id = member_id  # of this server
+        self._member_id = member_id  # this server's id
         self._changes = sorted(dict(changes).items())
-        # By a committed change at this index, this server was a member. None: not known.
+        # The index of a committed membership that includes this server, or None if none is known.
         self.admitted_index: int | None = None
 
     @property
@@ -205,8 +206,8 @@ class MembershipLog:
     def is_removed(self, commit_index: int) -> bool:
         """Whether a committed change has taken this server out of the cluster.
 
-        It is not enough that no membership names it: one that is yet to be added sees the same, and
-        so does one that has not got the entry that added it.
+        Being absent from the membership is not enough. A server that is yet to be added is absent
+        too, and so is one that has not received the entry that added it.
         """
         if self.latest.get(self._member_id) is not None:
             return False
@@ -216,10 +217,10 @@ class MembershipLog:
         return self.at(commit_index)[1].get(self._member_id) is None
 
     def may_campaign(self, commit_index: int) -> bool:
-        """Whether this server may campaign: it votes, or did so at the last commit it knows of.
+        """Whether this server is a voter in the last committed membership or in a later one.
 
-        Until its removal is committed, it may be the only server that can win. Source: thesis
-        4.2.2.
+        A removed voter may still campaign until its removal is committed, because it may be the
+        only server that can win. Source: thesis 4.2.2.
         """
         last_committed, _ = self.at(commit_index)
         return any(m.is_voter(self._member_id) for i, m in self._changes if i >= last_committed)

@@ -1,7 +1,8 @@
 """Messages between servers. See the paper, figures 2 and 13, and the thesis, 6.4 and 9.6.
 
-They are values: immutable and comparable. ``raft/transport/frames.py`` turns them into bytes. (They are tuples,
-because thousands are made each second, and a frozen dataclass takes three times as long.)
+They are values: immutable and comparable. ``raft/transport/frames.py`` turns them into bytes. They
+are tuples, because thousands are made each second, and creating a frozen dataclass takes three
+times as long.
 
 To add a message, put its class into the union ``Message``, and into ``MESSAGES_BY_PROTOCOL`` with
 the protocol of the next release, so that older nodes never receive it. Give it a ``FrameType`` and
@@ -25,8 +26,8 @@ from raft.util.aliases import VERSION_MEMBERS, alias_members
 class ImpossibleMessageError(Exception):
     """A message that no correct server can have sent. It was not processed.
 
-    Either we have a bug, or someone knows the cluster's ids. It must not crash this process: one
-    bad server could then crash all others.
+    It comes from a bug, or from an attacker who knows the cluster's ids. It must not crash this
+    process, because one bad server could then crash all others.
     """
 
 
@@ -35,7 +36,7 @@ class PeerVersion(NamedTuple):
 
     level: int  # grows with each version whose state machine knows more commands
     version: str  # human-readable
-    protocol: int = PROTOCOL  # of its copy of this library: see ``raft/core/version.py``
+    protocol: int = PROTOCOL  # the library's protocol number: see ``raft/core/version.py``
 
     @property
     def is_protocol_1(self) -> bool:
@@ -47,15 +48,16 @@ class PeerVersion(NamedTuple):
         return self.protocol >= _SINCE_PROTOCOL[type(message)]
 
 
-FIRST_VERSION: Final = PeerVersion(1, "0.1.0", 1)  # the only version that does not announce itself
+# A peer that announces no version is assumed to run this one, the only release that does not.
+FIRST_VERSION: Final = PeerVersion(1, "0.1.0", 1)
 DEFAULT_VERSION: Final = PeerVersion(1, VERSION)  # for applications whose commands never changed
 
 
 class AppendEntries(NamedTuple):
     """Leader to follower: the entries after ``prev_index``; without entries a heartbeat.
 
-    ``round`` is the number of the leader's heartbeat round (``raft/core/leadership.py``). The reply
-    repeats it. 0 asks for no reply, unless the follower refuses the append.
+    ``round`` is the number of the leader's heartbeat round (``raft/core/leadership.py``), which the
+    reply repeats. An append with round 0 and no entries is answered only if it is rejected.
     """
 
     sender: MemberId
@@ -112,7 +114,7 @@ class VoteRequest(NamedTuple):
 class VoteReply(NamedTuple):
     """The answer to a VoteRequest with the same ``pre_vote``.
 
-    ``term`` is the request's if a pre-vote is granted, otherwise the voter's own.
+    If a pre-vote is granted, ``term`` repeats the request's term. Otherwise it is the voter's term.
     """
 
     sender: MemberId
@@ -140,7 +142,7 @@ class SnapshotChunk(NamedTuple):
 class SnapshotOutcome(IntEnum):
     """The follower's result for a snapshot chunk. The number is the byte on the wire."""
 
-    MORE = 0  # go on at ``received_bytes``
+    MORE = 0  # send the next chunk from offset ``received_bytes``
     INSTALLED = 1  # the whole state is in place and durable
     REFUSED = 2  # the chunk does not continue what was received: start over
 
@@ -152,7 +154,7 @@ class SnapshotReply(NamedTuple):
     to: MemberId
     term: int
     snapshot_id: int
-    received_bytes: int  # from the beginning, without a gap
+    received_bytes: int  # the contiguous bytes received from the start
     outcome: SnapshotOutcome
 
 
@@ -176,19 +178,20 @@ class HashReport(NamedTuple):
     term: int
     applied_index: int
     state_hash: int
-    is_verdict: bool  # a majority has this hash there: a node that differs must stop serving
+    # True if a majority has this hash at that index. A node whose hash differs must stop serving.
+    is_verdict: bool
 
 
 class ReadIndexRequest(NamedTuple):
     """Follower to leader: requests the read index for the reads that have arrived so far.
 
-    The core does not use it, see ``raft/requests/follower_reads.py``.
+    The core does not handle this message. See ``raft/requests/follower_reads.py``.
     """
 
     sender: MemberId
     to: MemberId
     term: int
-    number: int  # of the request
+    number: int  # identifies the request; the reply repeats it
     needs_timestamp: bool  # the leader must log a timestamp first
 
 
@@ -200,13 +203,15 @@ class ReadIndexReply(NamedTuple):
     term: int
     number: int
     read_index: int
-    cluster_ms: int  # the leader's time
+    cluster_ms: int  # the leader's cluster time (``raft/apply/cluster_clock.py``)
 
 
 class Proposal(NamedTuple):
-    """Follower to leader: commands for the log (``raft/requests/forwarding.py``). The core does not use it.
+    """Follower to leader: forwarded commands to append to the log.
 
-    Number 0 comes without commands. It begins a stream, and asks for a ProposalReply.
+    A follower numbers its proposals within a stream. Number 0 has no commands: it opens the stream
+    and asks for a ProposalReply. The core does not handle this message. See
+    ``raft/requests/forwarding.py``.
     """
 
     sender: MemberId
@@ -216,7 +221,9 @@ class Proposal(NamedTuple):
     stream: int
     number: int
     commands: tuple[bytes, ...]  # some may be of the type ``EntryChunk``
-    admitted_index: int = 0  # the lowest of the callers': see ``RaftNode.reject_older_than``
+    # The oldest log index at which one of these commands was checked by its caller. See
+    # ``RaftNode.reject_older_than``.
+    admitted_index: int = 0
 
 
 class RejectReason(IntEnum):
@@ -240,15 +247,17 @@ class ProposalReply(NamedTuple):
 
 
 class CommitSubscription(NamedTuple):
-    """Follower to leader: somebody waits here, so send entries and commits at once for a while.
+    """Follower to leader: send entries and commits without delay for a while.
 
-    Not part of Raft: its term changes nobody's. See ``raft/requests/commit_subscription.py``.
+    A follower sends this while one of its clients waits for new writes. It is not part of Raft, so
+    its term has no effect on the receiver. See ``raft/requests/commit_subscription.py``.
     """
 
     sender: MemberId
     to: MemberId
     term: int
-    is_for_all: bool = False  # to all followers: somebody waits for more than a majority
+    # True asks for the same for all followers, because a client waits for more than a majority.
+    is_for_all: bool = False
 
 
 class DiskSpaceReport(NamedTuple):
@@ -266,7 +275,8 @@ class DiskSpaceReport(NamedTuple):
 class Ping(NamedTuple):
     """A request for a sign of life, or its answer. Both carry the sender's view of the cluster.
 
-    Not part of Raft: its term changes nobody's. See ``raft/core/failure_detector.py``.
+    It is not part of Raft, so its term never changes the receiver's term. See
+    ``raft/core/failure_detector.py``.
     """
 
     sender: MemberId
@@ -275,16 +285,19 @@ class Ping(NamedTuple):
     sent_ms: int  # by the clock of the server that asks; the answer repeats it
     commit_index: int = 0
     unreachable_bits: int = 0  # bit n: the sender can't reach voter n of its membership
-    transfer_pause_s: int = 0  # set while it transfers the leadership by itself
+    # Nonzero while the sender transfers its leadership on its own initiative. No server may start
+    # another such transfer for this many seconds.
+    transfer_pause_s: int = 0
     is_answer: bool = False
     is_leader: bool = False
-    has_requests: bool = False  # lately, so the receiver should ping too
-    is_in_long_work: bool = False  # so it may be silent for seconds
+    # the sender has had requests lately, so the receiver should ping too
+    has_requests: bool = False
+    is_in_long_work: bool = False  # the sender may be silent for seconds
     is_busy: bool = False
     has_bad_disk: bool = False
-    suspects_leader: bool = False  # of this term, for not answering
+    suspects_leader: bool = False  # this term's leader does not answer the sender's pings
     finds_leader_slow: bool = False
-    reaches_all: bool = False  # all other voters have answered it promptly for some seconds
+    reaches_all: bool = False  # all other voters have answered the sender promptly for some seconds
     padding: bytes = b""  # zeros
     hears_leader: bool = False  # see ``Contact``; never set before version 0.10.0
 
@@ -310,17 +323,18 @@ class LegacyChunk(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    digest: bytes  # of the whole data; it serves as its name
-    size_bytes: int  # of the whole data
+    digest: bytes  # the hash of the entry's whole data, which identifies it
+    size_bytes: int  # the size of the entry's whole data
     offset: int
     data: bytes
 
 
 class LegacyChunkReply(NamedTuple):
-    """Follower to leader: how many contiguous bytes of that data it has; 0 asks to start over.
+    """Follower to leader: how many contiguous bytes of a large entry's data have arrived.
 
-    With NO_PAYLOAD as the digest it is only a keepalive. A follower sends that while a long message
-    is still arriving, because it can't reply to it yet.
+    A count of 0 asks the leader to start over. With NO_PAYLOAD as the digest, the message is only a
+    keepalive. A follower sends one while a long message is still arriving, because it can't reply
+    to that message yet.
     """
 
     sender: MemberId
@@ -328,7 +342,7 @@ class LegacyChunkReply(NamedTuple):
     term: int
     digest: bytes
     received_bytes: int
-    kept_bytes: int  # how much of it counts as being on the follower's disk
+    kept_bytes: int  # how many of the received bytes count as being on the follower's disk
 
 
 class AppendReference(NamedTuple):
@@ -350,7 +364,7 @@ class AppendReference(NamedTuple):
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
 
     def without_entry(self) -> AppendEntries:
-        """The heartbeat that is left of it if the data is missing."""
+        """Return a plain heartbeat to use instead, for a follower that lacks the entry's data."""
         return AppendEntries(self.sender, self.to, self.term, 0, 0, (), 0, self.round)
 
 

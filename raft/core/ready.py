@@ -20,22 +20,25 @@ class RaftConfig:
     # Each election timeout is random between these two (paper 5.2).
     election_ticks_min: int
     election_ticks_max: int
-    # raft/core/election_timer.py explains these. If the leader's process is known to be dead, the others
-    # stand for election one after the other, this far apart.
+    # If the leader's process is known to be dead, the other servers campaign one after another,
+    # this far apart. raft/core/election_timer.py explains this field and the next two.
     dead_leader_ticks: int = 10
     # A server that has just started repeats its pre-vote after pauses of one to two times this.
     startup_prevote_ticks: int = 10
-    # In both cases a server that has voted waits this long for the outcome.
+    # At startup and after a leader's death, a server waits this long for the outcome of a vote
+    # before it campaigns again.
     vote_ticks: int = 50
-    # raft/core/failure_detector.py and raft/core/transfer_policy.py explain these. A follower
-    # suspects a leader that has not answered for this long, or sooner if it used to answer promptly.
+    # With early_failover, a follower suspects a leader that has not answered for suspicion_ticks,
+    # or sooner if the leader usually answers promptly. See raft/core/failure_detector.py and
+    # raft/core/transfer_policy.py.
     early_failover: bool = True
     suspicion_ticks: int = 100
     preferred_leader: str = ""  # a node id
     tick_ms: int = 10
-    # A transfer that the leader has begun by itself holds writes up for this long at most.
+    # The time limit of a leadership transfer that the leader starts on its own. Writes wait
+    # meanwhile.
     own_transfer_ticks: int = 100
-    # A follower refuses requests once its log has not followed the leader's for this long.
+    # A follower counts as stalled once it has failed to keep up with a live leader for this long.
     stalled_log_ticks: int = 200
     # raft/core/limits.py explains these.
     append_bytes_max: int = APPEND_BYTES_MAX
@@ -43,13 +46,13 @@ class RaftConfig:
     chunk_bytes: int = LOG_CHUNK_BYTES
     # The leader drops the chunks of a write that has made no progress for this long.
     stalled_ticks_max: int = 3000
-    # While this much waits for a majority, new proposals are refused. So memory stays bounded.
+    # New proposals are refused while this many bytes are uncommitted, so that memory stays bounded.
     uncommitted_bytes_max: int = 128 * 1024 * 1024
-    # A learner is dropped if it does not answer for the first time, or catch up within the second,
-    # unless it is meant to stay a learner.
+    # A learner is dropped if it is silent for learner_ticks_max, or has not caught up within
+    # catch_up_ticks_max. Permanent learners are never dropped.
     learner_ticks_max: int = 6000
     catch_up_ticks_max: int = 60_000
-    # No leader is suspected sooner, even if this is more than ``suspicion_ticks``.
+    # The shortest silence after which a leader is suspected. It overrides ``suspicion_ticks``.
     suspicion_ticks_min: int = 30
 
     def __post_init__(self) -> None:
@@ -70,8 +73,8 @@ class Ready(NamedTuple):
     """Make ``hard_state`` and ``entries`` durable, *then* send ``messages``, then call ``advance``.
 
     If the log already has an entry at an index, the new one replaces it and everything after it.
-    With ``log_base``, an (index, term), the log is emptied first, and goes on after that index. A
-    durable state covers what came before.
+    If ``log_base`` is set to an (index, term), empty the log first and continue it after that
+    index. A saved state covers the entries up to there.
     """
 
     hard_state: HardState | None
@@ -87,7 +90,11 @@ class Ready(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DiskReadNeeded:
-    """Instead of an append: read the entries from ``first`` on, then call ``append_from_disk_entries``."""
+    """Returned instead of an append: the follower needs entries that are no longer in memory.
+
+    Read them from disk, from ``first`` up to at most ``last``, and pass them to
+    ``append_from_disk_entries``.
+    """
 
     first: int
     last: int
@@ -97,7 +104,8 @@ class DiskReadNeeded:
 class SnapshotDue:
     """Returned instead of an append: the follower needs compacted entries, so send a snapshot.
 
-    Call ``snapshot_started`` at once, or this comes again, and ``snapshot_ended`` when it is over.
+    Call ``snapshot_started`` at once, or SnapshotDue is returned again. Call ``snapshot_ended``
+    when the transfer is over.
     """
 
     needed_index: int

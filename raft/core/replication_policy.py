@@ -1,18 +1,19 @@
 """The replication policy: when a leader sends each follower its entries and the commit index.
 
-``raft/core/leadership.py`` knows what a follower lacks. This module decides when it gets that. A delay
-lets entries gather, which then cost a follower one wake-up, one sync, one apply.
+``raft/core/leadership.py`` knows which entries a follower lacks. This module decides when to send
+them. A delay lets entries accumulate, so that the follower wakes up, syncs and applies only once
+for all of them.
 
-Rule 1: nothing is held back from a follower where somebody waits for a commit
-(``Progress.awaited_index``), nor during a leadership transfer. No client waits for a timer.
+Rule 1: nothing is held back from a follower on which a request waits for a commit
+(``Progress.awaited_index``), nor during a leadership transfer. So no client waits for a timer.
 Rule 2: otherwise, a follower that the last commit did not need is a *spare*. It gets its entries
-once in DELAY_S. If it answers first, another follower becomes the spare.
-Rule 3: a commit index that nobody waits for travels with entries, once in DELAY_S. It gets its
-own message if no commit has followed for that long.
-Rule 4: if a commit is late, or the last one was, every follower gets the entries at once, with the
-commit index. If a follower's answer is late, its entries are pipelined.
-Rule 5: a commit is late if it waits for disks or the network, and not because processors are slow.
-That is where spares save most.
+once per DELAY_S. If it then answers before another follower, that follower becomes the spare.
+Rule 3: a commit index that nobody waits for is sent along with entries, once per DELAY_S. It gets
+a message of its own if no further commit has followed for that long.
+Rule 4: if a commit is late, or the previous one was, every follower gets the entries and the commit
+index at once. If a follower's answer is late, its entries are pipelined.
+Rule 5: a commit counts as late if it waits for disks or the network. A leader that is short of CPU
+time allows commits to take longer, because that is when delaying the spares saves the most.
 
 No I/O and no clock. These times are shorter than a tick, so the caller passes the time in.
 ``raft/driver/replicator.py`` carries the decisions out.
@@ -32,8 +33,9 @@ from raft.core.ready import DiskReadNeeded, SnapshotDue
 
 # An answer or a commit is late after this long. New entries are then pipelined, and go to spares too.
 LATE_S: Final = 0.003
-DELAY_S: Final = 0.01  # so a follower applies an entry at most twice this after its commit
-# A commit may take this many times the leader's own work for the last one, up to DELAY_S (rule 5).
+DELAY_S: Final = 0.01  # a follower applies an entry at most 2 * DELAY_S after its commit
+# A commit is not late until it has taken this many times the leader's working time for the previous
+# commit. The result is kept between LATE_S and DELAY_S.
 WORK_FACTOR: Final = 4
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
@@ -49,15 +51,17 @@ class LinkState(Protocol):
 
 
 class ReplicationPolicy:
-    """Decides which appends are due. Each follower's part of its state is in ``Progress``."""
+    """Decides which appends are due. Its state for each follower is kept in ``Progress``."""
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
         # The commit index, and when it was last seen to move.
         self._commit_index, self._committed_s = 0, 0.0
-        self._commit_late_s = math.inf  # when the next commit is late; inf: all is committed
+        # The time from which the pending commit counts as late. Infinite if everything is
+        # committed.
+        self._commit_late_s = math.inf
         self._was_commit_late = False
-        self._busy_s = 0.0  # the leader's total at the last commit
+        self._busy_s = 0.0  # the leader's total working time at the last commit
         self._commit_s_max = LATE_S  # a commit that takes longer is late
 
     def due_appends(
@@ -67,9 +71,10 @@ class ReplicationPolicy:
         now_s: float,
         busy_s: float,
     ) -> tuple[dict[MemberId, Due], float]:
-        """What is due for each follower now, and when to ask again if nothing changes (inf: never).
+        """Return what to send to each follower now, and the time at which to call again.
 
-        The appends count as sent. ``busy_s`` is the total time for which this server has worked.
+        That time is infinite if nothing will become due without a new event. The returned appends
+        are recorded as sent. ``busy_s`` is the total time that this server has spent working.
         """
         log, next_s = self._log, math.inf
         due_by_follower: dict[MemberId, Due] = {}
@@ -83,7 +88,9 @@ class ReplicationPolicy:
             pipeline_due_s = progress.sent_s + LATE_S
             if progress.sent_commit < progress.awaited_index or leadership.transferee:
                 if progress.next_index <= log.commit_index:
-                    pipeline_due_s = now_s  # it can apply these without waiting for its disk
+                    # These entries are committed, so the follower can apply them before its disk
+                    # has them. Send them at once.
+                    pipeline_due_s = now_s
             else:
                 commit_due_s = self._committed_s + DELAY_S
                 if progress.state is ProgressState.REPLICATE:

@@ -27,28 +27,28 @@ APPLY_S_MAX: Final = STEP_S_MAX
 class StateMachine(Protocol):
     """The replicated state machine. Subclasses must implement the methods without a default."""
 
-    # Where in the log the state stood when it was loaded. Raft goes on from there.
+    # The log position of the state that was loaded at startup. Raft continues from there.
     position: Snapshot
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
         """Apply the next log entries in order, and return a result for each one's proposer.
 
         Entries whose kind is not COMMAND change nothing. After APPLY_S_MAX, return the results so
-        far; the remaining entries are passed again. The first of them may be partly applied: the
-        next call is another ``apply`` that starts with it.
+        far, and Raft passes the remaining entries again. It is fine to stop in the middle of an
+        entry, because the next call is always an ``apply`` that starts with that entry.
 
-        Raises NewerProgramNeededError if it does not know the first entry: the node then applies no
-        more.
+        Raise NewerProgramNeededError if this version does not understand the first entry. The node
+        then stops applying entries.
         """
         ...
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         """Capture the current state quickly, and return a function that saves it.
 
-        That function runs while further entries are applied, for as long as it takes. The state
-        must be durable when it returns: Raft then compacts the log. It raises OSError or
-        StateError, and the previously saved state must then be intact. Save ``position`` too, and
-        restore it into ``position`` after a restart.
+        The returned function may take as long as it needs, and runs while further entries are
+        applied. The state must be durable when it returns, because Raft then compacts the log. If
+        it raises OSError or StateError, the previously saved state must be intact. Save
+        ``position`` with the state, and load it into ``self.position`` after a restart.
         """
         ...
 
@@ -65,13 +65,15 @@ class StateMachine(Protocol):
         return False
 
     def throttle(self, entries: Sequence[Entry]) -> None:
-        """Wait briefly before ``entries`` are applied, if a save has to catch up.
+        """Wait briefly before ``entries`` are applied, if a running save has to catch up.
 
-        Only ``raft-applier`` calls it. ``is_busy`` keeps the event loop from applying meanwhile.
+        Only the thread ``raft-applier`` calls this method. To keep the event loop from applying
+        entries in the meantime, return True from ``is_busy``.
 
-        Before each batch that thread also asks ``wants_save`` and ``wants_save_retry``. If one is true
-        and the machine is busy, a call without entries comes first, during which the save can begin.
-        Other threads may use the machine meanwhile, so all of these must be cheap and thread-safe.
+        Before each batch, that thread also reads ``wants_save`` and ``wants_save_retry``. If either
+        is true and the machine is busy, it first calls this method without entries, which gives the
+        save time to begin. Other threads may use the machine meanwhile, so this method and both
+        properties must be cheap and thread-safe.
         """
         return
 
@@ -84,8 +86,8 @@ class StateMachine(Protocol):
     def wants_save_retry(self) -> bool:
         """Whether a save that has failed should be repeated now, because it may succeed this time.
 
-        After a failure it decides in place of ``wants_save``, at least twice a second. Otherwise the
-        next try comes within a minute.
+        After a failed save, Raft reads this property instead of ``wants_save``, at least twice a
+        second. If it stays False, Raft still retries within a minute.
         """
         return False
 
@@ -98,7 +100,10 @@ class StateMachine(Protocol):
 
     @property
     def last_stamp_ms(self) -> int:
-        """The latest time that a command carried, if commands do (see ``raft/apply/cluster_clock.py``)."""
+        """The newest timestamp of an applied command, or 0 if commands carry no timestamps.
+
+        See ``raft/apply/cluster_clock.py``.
+        """
         return 0
 
     def stamp(self, now_ms: int) -> bytes | None:
@@ -122,7 +127,7 @@ class StateMachine(Protocol):
 
     @property
     def refuses(self) -> bool:
-        """Whether the state is such that commands are refused because of an earlier one."""
+        """Whether an applied command has put the machine in a state that refuses other commands."""
         return False
 
     def may_refuse(self, command: bytes) -> bool:
@@ -134,19 +139,26 @@ class StateMachine(Protocol):
 
     @property
     def clock_offset_ms(self) -> int:
-        """How far Unix time was agreed to be ahead of cluster time."""
+        """The agreed difference between Unix time and cluster time, in milliseconds.
+
+        Adding it to the cluster time (``raft/apply/cluster_clock.py``) gives Unix time.
+        """
         return 0
 
     @property
     def level(self) -> int:
-        """The lowest level (``raft.core.messages.PeerVersion``) that understands the whole state."""
+        """The lowest application level that can read the whole state.
+
+        See ``raft.core.messages.PeerVersion``.
+        """
         return 1
 
     @property
     def protocol(self) -> int:
-        """The protocol (``raft/core/version.py``) that all members speak, by an entry that was applied.
+        """The protocol number that all members support, according to the applied entries.
 
-        From 7 on, long commands are chunked, and the machine must persist ``parts``.
+        See ``raft/core/version.py``. From protocol 7 on, long commands are logged in chunks, and
+        the machine must save ``parts`` with its state.
         """
         return 1
 
@@ -161,7 +173,7 @@ class StateMachine(Protocol):
 
     @property
     def refused_when_short(self) -> str:
-        """Describes the writes that the application refuses while a disk is almost full."""
+        """A phrase for messages that names the writes refused while a disk is almost full."""
         return ""
 
     def is_urgent(self, command: bytes) -> bool:
@@ -172,9 +184,10 @@ class StateMachine(Protocol):
         return False
 
     def bytes_free(self) -> int:
-        """How much the state may still grow, if that is less than the disk's free space.
+        """Return how many bytes the state may still grow, if it has a limit besides the disk.
 
-        Its file may have a limit of its own, and what is applied needs space when it is saved.
+        For example, its file may have a maximum size, and applied changes need space once they are
+        saved.
         """
         return sys.maxsize
 

@@ -1,11 +1,13 @@
 """Decides when a working leader transfers the leadership by itself, and to whom.
 
-It does so if a majority finds it slow, if it misses a voter that another one reaches, or if it is
-not the preferred leader. ``raft/core/failure_detector.py`` has the evidence.
+The leader does so if a majority finds it slow, if it can't reach a voter that another voter
+reaches, or if it is not the preferred leader. ``raft/core/failure_detector.py`` has the evidence.
 
-Rule 1: the leadership settles. After a transfer, no server starts another for a minute, and the
-pause doubles with each that follows soon. It never goes to a voter that was sick lately.
-Rule 2: sickness outranks the preference.
+Rule 1: the leadership must not flap. After a transfer, no server starts another for a minute, and
+the pause doubles with each transfer that follows soon. The leadership never goes to a voter that
+was recently *sick*, which means slow or with a bad disk.
+Rule 2: a transfer away from a slow or badly connected leader comes before one to the preferred
+leader.
 
 No I/O.
 """
@@ -23,9 +25,11 @@ from raft.core.messages import Ping
 
 PAUSE_S_MIN: Final = 60
 PAUSE_S_MAX: Final = 3600
-SICK_MS: Final = 600_000  # a voter is no candidate for this long after it was sick
-HELPED_MS: Final = 600_000  # a transfer has helped if no other is due this long after its pause
-BUSY_MS: Final = 5000  # complaints are ignored for this long after the leader was busy
+SICK_MS: Final = 600_000  # a voter is not chosen for this long after it was slow or had a bad disk
+# The pause returns to its minimum if no further transfer is needed for this long after it ends.
+HELPED_MS: Final = 600_000
+# Reports that the leader is slow are ignored for this long after it was busy.
+BUSY_MS: Final = 5000
 PREFERRED_MS: Final = 60_000  # the preferred leader must have kept up for this long
 
 
@@ -34,18 +38,21 @@ class Transfer(NamedTuple):
 
     target: MemberId
     reason: str
-    is_leader_sick: bool  # so it steps down even if the transfer fails
+    is_leader_sick: bool  # if True, the leader steps down even if the transfer fails
 
 
 class TransferPolicy:
-    """One server's policy. Followers keep it too, so that the pause outlasts a leader."""
+    """One server's state for deciding on leadership transfers.
+
+    Followers keep this state too, so that the next leader also observes the pause after a transfer.
+    """
 
     def __init__(self, detector: FailureDetector) -> None:
         self._detector = detector
         self._pause_s = 0
         self._paused_until_ms = -math.inf
         self._busy_ms = -math.inf  # when this server was last busy
-        # The term in which the preferred leader has kept up, and since when.
+        # The term and the time since which the preferred leader has been fit and up to date.
         self._preferred_since: tuple[int, int] | None = None
 
     def on_ping(self, ping: Ping) -> None:
@@ -104,7 +111,7 @@ class TransferPolicy:
         return None
 
     def _misses_full_voter(self, leadership: Leadership) -> bool:
-        """Whether a voter that may have clients has answered neither pings nor appends for a while."""
+        """Whether a voter other than the witness has answered neither pings nor appends lately."""
         ticks_min = LINK_EVIDENCE_MS // leadership.config.tick_ms
         return any(
             peer.silent_ticks >= ticks_min
@@ -119,7 +126,8 @@ class TransferPolicy:
         members = leadership.membership.members
         preferred = next((each.member_id for each in members if each.node_id == name), None)
         report = self._detector.standing_report(preferred or "")
-        # With a cut link it would only hand the leadership on.
+        # If the preferred leader can't reach a voter that this server reaches, it would only
+        # transfer the leadership again.
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )

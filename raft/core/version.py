@@ -1,8 +1,9 @@
 """The version of this library, and the protocol that it speaks.
 
-A *protocol* is one number for all that servers exchange: frames, kinds of entries, saved states. Each
-server tells its own when it connects. It sends a frame only to peers that know it, and nobody appends
-a new kind of entry before all members have agreed on its protocol (``StateMachine.protocol``).
+A *protocol* is one number that covers everything servers exchange: frames, kinds of entries and
+saved states. Each server announces its protocol when it connects, and sends a frame only to peers
+that know it. No server appends a new kind of entry before all members have agreed on the protocol
+that added it (``StateMachine.protocol``).
 
 | protocol | version | added |
 |---|---|---|
@@ -24,8 +25,9 @@ VERSION: Final = "0.13.0"
 PROTOCOL: Final = 9
 
 FORWARDING_PROTOCOL: Final = 6
-CHUNKS_PROTOCOL: Final = 7  # the last that added entries, on which members have to agree
+# This is the newest protocol that added kinds of entries, so members have to agree on it.
+CHUNKS_PROTOCOL: Final = 7
 PINGS_PROTOCOL: Final = 8
 SUBSCRIPTIONS_PROTOCOL: Final = 9
-# Up to this protocol, servers did not announce it: their level was their protocol too.
+# Servers up to this protocol do not announce it. Their protocol equals their application's level.
 IMPLICIT_PROTOCOL_MAX: Final = 6

@@ -4,29 +4,29 @@ Rule 1: ``append`` returns only when all its entries are on the disk: one write,
 Rule 2: after a failed write or sync nothing is appended any more. The kernel may have marked the
 pages as clean although they never reached the disk, so a second sync would succeed and save
 nothing. Only a restart finds out what is there.
-Rule 3: bytes that were written are never changed. If an entry's index is in the log already, the
-new entry replaces the old one and everything after it. So the later one of two records counts.
-Rule 4: behind the last record a file holds nothing but zeros. They mark its clean end.
+Rule 3: a record that was written is never changed. To replace an entry, a new record with the same
+index is appended. It supersedes the old entry and all entries after it.
+Rule 4: after the last record, a file holds nothing but zeros. They mark its clean end.
 Rule 5: entries leave the log at its front in whole segments, the oldest first (``drop_before``), or
 all at once (``reset``). If a crash interrupts that, the remaining files are still a valid log. With
 ``keep_dropped``, ``drop_before`` archives segments by renaming them, for point-in-time recovery.
 
 A data directory, and what is in its files (integers big-endian, numbers in names hexadecimal):
 
-    identity.json                       whose directory it is, and whether that is a witness
+    identity.json                       the member that owns the directory, and if it is a witness
     lock                                flock'ed by the process that uses it, and holds its pid
-    halted                              if the hash check has stopped the node: why
+    halted                              why the hash check has stopped the node, if it has
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
-    log-<sequence>-<first>-<end>.kept   an archived segment: its valid
-                                        entries from the first to before the end
-    record                              header (length, kind, two CRC32), payload: one append;
-                                        the header never crosses a sector's border
-    payload                             the hard state, if it changed; ``raft/core/entries.py``
+    log-<sequence>-<first>-<end>.kept   an archived segment; entries <first> to <end> - 1 are valid
 
-One thread at a time appends, saves the identity or closes: the one that holds the core's Ready. Any
-thread reads. Read on in ``raft/storage/wal_recovery.py`` (opening) and
-``raft/storage/wal_format.py`` (bytes).
+    Each append is one *record*: a header (length, kind, two CRC32) and a payload. The header never
+    crosses a sector boundary. The payload is the hard state, if it changed, followed by the entries
+    as ``raft/core/entries.py`` encodes them.
+
+Only the thread that holds the core's Ready may append, save the identity or close the log. Any
+thread may read. Read on in ``raft/storage/wal_recovery.py`` (opening the log) and
+``raft/storage/wal_format.py`` (the bytes).
 """
 
 from __future__ import annotations
@@ -81,13 +81,13 @@ from raft.storage.wal_format import (
 )
 from raft.storage.wal_recovery import Segment, WalRecovery, torn_tail_path
 
-# A write that reaches beyond the file's zeros adds new ones, up to a multiple of this. Writing over
-# zeros leaves the file's length as it is, so a sync has no use for the file system's journal, which
-# would cost more than the data. etcd does the same (wal/wal.go, preallocation). A record of a
-# quarter of this size adds none: writing its bytes twice would cost more than the journal.
+# A segment is extended with zeros, up to a multiple of this size. Overwriting zeros leaves the
+# file's length unchanged, so a sync need not write the file system's journal, which would cost more
+# than the data. etcd preallocates too (wal/wal.go). No zeros are added after a record of a quarter
+# of this size or more, because writing such large records twice would cost more than the journal.
 _PREALLOCATE_BYTES = 256 << 10
-# A reader has to take in whole records, however few entries it wants. So a longer append becomes
-# several.
+# A longer append is split into several records, because a reader has to read a whole record even if
+# it wants only one entry.
 _RECORD_SPLIT_BYTES = 4 << 20
 
 
@@ -97,11 +97,11 @@ class RecoveredLog:
 
     hard_state: HardState
     first_index: int
-    base_term: int  # of the entry before first_index; 0 if there never was one
+    base_term: int  # the term of the entry before first_index; 0 if there never was one
     last_index: int  # first_index - 1 if the log is empty
     term_runs: tuple[tuple[int, int], ...]  # (first index, term) of each run of equal terms
     memberships: tuple[tuple[int, Membership], ...]  # every MEMBERSHIP entry in it, by index
-    tail: tuple[Entry, ...]  # the last entries, up to last_index, at most tail_bytes_max of them
+    tail: tuple[Entry, ...]  # the newest entries, at most tail_bytes_max bytes in total
 
 
 class ReplicationLog:
@@ -118,7 +118,7 @@ class ReplicationLog:
         is_witness: bool = False,
         disk: DiskOps | None = None,
     ) -> None:
-        """``fsync=False`` skips all syncs, which is unsafe on power loss.
+        """Open the log. ``fsync=False`` skips all syncs, which is unsafe on power loss.
 
         A segment exceeds ``segment_bytes_max`` only if a single record does. Raises DataDirError or
         OSError.
@@ -138,7 +138,8 @@ class ReplicationLog:
             log_once(logging.INFO, f"writes to the log in {directory} are synced by {method}")
         # Set while the disk is being changed, and permanently if that fails (Rule 2).
         self._broken = False
-        # By sequence, in order. Any thread may read; records are appended to the last.
+        # The segments by sequence number, oldest first. Records are appended to the last one. Any
+        # thread may read this dict.
         self._segments: dict[int, Segment] = {}
 
         self._make_directory(directory)
@@ -150,10 +151,11 @@ class ReplicationLog:
             self._index = found.index
             self._segments, self._last_sequence = found.segments, found.last_sequence
             if not self._segments:
-                # Before an identity is saved: an identity without a log means that the log was
-                # lost.
+                # The first segment is created before an identity is saved. So an identity without a
+                # log always means that the log was lost.
                 self._create_segment(1, base_term=0)
-            self._sync_directory()  # a crash may have come just before the last sync
+            # The previous process may have crashed before it synced the directory.
+            self._sync_directory()
             self._remove(found.obsolete, {})
             self.recovered = RecoveredLog(
                 self._index.hard_state,
@@ -175,11 +177,11 @@ class ReplicationLog:
             sync_directory(directory.parent, self._disk.fsync)
 
     def _lock_directory(self) -> int:
-        """Lock the directory. The kernel releases the lock when this process exits, however it does."""
+        """Lock the directory. The kernel releases the lock however this process ends."""
         fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # The application may mark the file with an empty second line, which stays.
+            # The application may add an empty second line to the file as a marker. Keep that line.
             end = "\n\n" if os.pread(fd, 32, 0).endswith(b"\n\n") else "\n"
             os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}{end}".encode(), 0))
         except BlockingIOError as error:
@@ -203,7 +205,7 @@ class ReplicationLog:
         return identity
 
     def _read_tail(self, bytes_max: int) -> tuple[Entry, ...]:
-        """The last entries, at most ``bytes_max`` of them."""
+        """Return the newest entries, at most ``bytes_max`` bytes in total."""
         if self.last_index < self.first_index or bytes_max == 0:
             return ()
         start = self._index.tail_start(bytes_max)
@@ -230,12 +232,12 @@ class ReplicationLog:
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Make a new hard state (None: unchanged) and entries durable, with one write and one sync.
 
-        (A very long append takes several.) The entries' indexes are consecutive, and leave no gap
-        after the log's last.
+        A very long append takes several writes. The entries' indexes must be consecutive, and must
+        leave no gap after the log's last entry.
 
-        Raises RecoverableDiskError: the same entries may be appended again, and are then rewritten
-        from the first. Any other OSError is fatal to the node: only a restart finds out what is
-        on the disk.
+        After a RecoverableDiskError, the caller may append the same entries again, and all of them
+        are written anew. Any other OSError is fatal to the node, because only a restart can find
+        out what is on the disk.
         """
         if hard_state is None and not entries:
             return
@@ -259,10 +261,10 @@ class ReplicationLog:
             raise
 
     def _truncate_refused_write(self) -> None:
-        """Remove what a refused write left behind the last record.
+        """Cut off the bytes that a failed write has left after the last record.
 
-        The next attempt may write less, or to another segment. Then the rest would stay, and look
-        like damage after a restart.
+        The next attempt may write fewer bytes, or write to another segment. The leftover bytes
+        would then stay, and look like corruption after a restart.
         """
         last = self._last_segment
         self._mark_write_in_progress()
@@ -273,8 +275,9 @@ class ReplicationLog:
         last.was_refused = self._broken = False
 
     def _append_record(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        # All entries are one record. With several in one write, a crash could leave a later one
-        # whole and an earlier one not, and damage looks just like that.
+        # One write holds exactly one record. With several records in a write, a crash could leave a
+        # later one complete and an earlier one torn, and recovery could not tell that from
+        # corruption.
         record = encode_record(hard_state, *entry_buffers(entries))
         assert len(record) <= RECORD_BYTES_MAX, f"a record of {len(record)} bytes"
         self._mark_write_in_progress()
@@ -283,8 +286,9 @@ class ReplicationLog:
         offset = next_record_offset(last.records_end)
         size_bytes = offset + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
-        # A segment holds no entry before its first. That can happen even if it is empty: its first
-        # record may have been refused, and what replaces it may begin further back.
+        # A segment can't hold entries before its first index, so replacing such entries starts a
+        # new segment. This applies even to an empty segment: the write of its first record may have
+        # failed, and the next append may begin at a lower index.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
             offset = next_record_offset(last.records_end)
@@ -304,9 +308,9 @@ class ReplicationLog:
         return [segment.first_index for segment in self._segments.values()]
 
     def drop_before(self, index: int) -> int:
-        """Remove the segments that hold only entries before ``index``; returns the first one left.
+        """Remove the segments that hold only entries before ``index``. Return the new first index.
 
-        The last segment stays. A durable state has to cover the entries by now.
+        The last segment is never removed. A saved state must already cover the dropped entries.
         """
         self._mark_write_in_progress()
         kept = {}
@@ -315,7 +319,7 @@ class ReplicationLog:
                 segment.path: archived_path(segment.path, *self._index.segment_span(number))
                 for number, segment in self._segments.items()
             }
-        # The index first: from now on, a reader gets IndexError instead of a missing file.
+        # Update the index before the files, so that a reader gets IndexError, not a missing file.
         sequence = self._index.drop_before(index, self._last_sequence)
         dropped = [number for number in self._segments if number < sequence]
         self._remove([self._segments.pop(number).path for number in dropped], kept)
@@ -323,11 +327,11 @@ class ReplicationLog:
         return self._index.first
 
     def reset(self, index: int, term: int) -> None:
-        """Drop all entries. The log goes on after ``index``, an entry of ``term``.
+        """Drop all entries, and continue the log after the entry with this ``index`` and ``term``.
 
-        A durable state has to cover that entry by now.
-        A crash leaves the old log or the new one; the hard state is the same in both. Raises
-        RecoverableDiskError: then nothing is changed, and it may be tried again.
+        A saved state must already cover that entry. A crash leaves either the old log or the new
+        one, with the same hard state. After a RecoverableDiskError nothing has changed, and the
+        call may be repeated.
         """
         assert self.identity is not None, "a log belongs to a member before it says anything"
         assert 0 <= term <= self._index.hard_state.term
@@ -339,7 +343,8 @@ class ReplicationLog:
             self._broken = False
             raise
         self._index.reset(index + 1, term)
-        # The new segment is durable, and hides the others even if some of them stay.
+        # The new segment is durable and marked as a reset. Recovery ignores the older segments,
+        # even if a crash leaves some of them behind.
         self._remove([self._segments.pop(number).path for number in older], {})
         self._broken = False
 
@@ -366,7 +371,10 @@ class ReplicationLog:
         self.identity = identity
 
     def close(self) -> None:
-        """Release files and lock, after the last reader is done. There is nothing left to flush."""
+        """Release the files and the lock. Call this after the last reader is done.
+
+        Nothing needs to be flushed, because every append was synced.
+        """
         self._broken = True
         self._segments.clear()
         if self._lock_fd >= 0:
@@ -376,11 +384,11 @@ class ReplicationLog:
     # ---- Any thread ----------------------------------------------------------------------------
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Entries from ``first``: at least one, none after ``last``, no more than ``bytes_max``.
+        """Return entries from ``first`` up to at most ``last``, within ``bytes_max`` bytes.
 
-        There may be fewer, even if the log goes on. Raises IndexError if the log does not hold all
-        of ``first`` to ``last`` (they may have been dropped just now), CorruptLogError if the disk
-        gives back something else.
+        At least one entry is returned, but possibly fewer than would fit. Raises IndexError if the
+        log does not hold the whole range, which may have been compacted just now. Raises
+        CorruptLogError if the bytes on disk are damaged.
         """
         entries: list[Entry] = []
         for run in self._index.locate(first, last, bytes_max):
@@ -418,7 +426,10 @@ class ReplicationLog:
         return self._index.term_at(index)
 
     def tail_start(self, bytes_max: int) -> int:
-        """Roughly where the last ``bytes_max`` bytes begin; last_index + 1 if the log is empty."""
+        """Return roughly the index at which the log's last ``bytes_max`` bytes begin.
+
+        For an empty log, return last_index + 1.
+        """
         return self._index.tail_start(bytes_max)
 
     @property
@@ -435,9 +446,9 @@ class ReplicationLog:
         return bytes_total(self._directory)
 
     def missing_file(self) -> Path | None:
-        """A file that was deleted or replaced while this process uses it; None if all are there.
+        """Return a file of the log that was deleted or replaced while in use, or None.
 
-        The directory, if all of it is gone.
+        If the whole data directory is gone, return the directory.
         """
         if not self._directory.exists():
             return self._directory
@@ -447,7 +458,8 @@ class ReplicationLog:
             return self._identity_path
         for sequence, segment in list(self._segments.items()):
             gone = is_gone(segment.path, os.fstat(segment.fd))
-            # The log itself takes a segment out of _segments before it deletes the file.
+            # Compaction removes a segment from _segments before it deletes the file. So a file that
+            # is gone but still listed was deleted by someone else.
             if gone and sequence in self._segments:
                 return segment.path
         return None
@@ -471,9 +483,9 @@ class ReplicationLog:
                 write_all(pwrite_durably, fd, data, offset)
                 return
             except RecoverableDiskError:
-                # Either the write or the sync was refused. After a refused sync everything has to
-                # be written again anyway, so go on with two calls. They show which of the two it
-                # is.
+                # The combined call does not tell whether the write or the sync failed. Repeat it as
+                # two separate calls to find out. After a failed sync the data would have to be
+                # written again anyway.
                 pass
             except OSError as error:
                 if error.errno not in NOT_SUPPORTED:
@@ -485,7 +497,7 @@ class ReplicationLog:
         self._disk.fdatasync(fd)
 
     def _create_segment(self, first: int, base_term: int, *, is_reset: bool = False) -> Segment:
-        """Begin a new last segment, durable under its name before any record is in it."""
+        """Start a new last segment. The file and its name are durable before it gets a record."""
         sequence = self._last_sequence + 1
         header = SegmentHeader(sequence, is_reset, first, base_term, self._index.hard_state)
         path = self._segment_path(sequence, first)
@@ -493,8 +505,8 @@ class ReplicationLog:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         segment = Segment(path, fd, first)
         try:
-            # The header alone, without zeros. So a longer file has had a record (see
-            # ``is_incomplete_segment``).
+            # Write only the header, and preallocate no zeros. Recovery can then conclude that a
+            # longer file has held a record (see ``is_incomplete_segment``).
             write_all(self._disk.pwrite, fd, encode_segment_header(header), 0)
         except RecoverableDiskError:
             self._disk.unlink(path)  # it would be in the way of the next attempt
@@ -509,9 +521,9 @@ class ReplicationLog:
         return self._directory / f"log-{sequence:08x}-{first:016x}.seg"
 
     def _remove(self, paths: Sequence[Path], kept: Mapping[Path, Path]) -> None:
-        """Remove segments, the oldest first, one after the other: a crash must not leave a gap.
+        """Remove segments, the oldest first, syncing after each so that a crash leaves no gap.
 
-        Those in ``kept`` only get another name.
+        A segment that is a key of ``kept`` is renamed to its archive path instead of being deleted.
         """
         for path in paths:
             copy = torn_tail_path(path)
