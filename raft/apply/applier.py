@@ -44,13 +44,13 @@ class Applier:
         on_halt: Callable[[str], None],
         on_save_overdue: Callable[[], None],
     ) -> None:
-        """The callbacks run with the lock held, except ``on_save_overdue``.
+        """Store the callbacks. All but ``on_save_overdue`` are called with the lock held.
 
         ``on_applied(entries, results)`` follows each apply, ``on_restored(index)`` a snapshot that
         replaced entries, and ``on_halt(why)`` means that this node can apply nothing more.
         """
         self._clock = clock
-        # The node's lock, which guards the core and all that follows.
+        # The node's lock. It guards the core and the mutable fields below.
         self._lock = lock
         self._core = core
         self._disk = disk
@@ -67,15 +67,15 @@ class Applier:
         # Whether a thread owns the state machine, and whether another one is waiting for it.
         self._is_taken = False
         self._is_wanted = False
-        self._is_slow = False  # until raft-applier has caught up, it alone applies
+        self._is_slow = False  # if True, only raft-applier applies until it has caught up
         # An entry that may be partly applied, if any. The state machine stays owned until
         # raft-applier has finished it, so that half an entry is never saved.
         self._unfinished: Sequence[Entry] = ()
-        # Notified when raft-applier has work; when the state machine goes to the thread that wants
-        # it.
+        # The first is notified when raft-applier has work. The second is notified when the state
+        # machine is handed to the thread that waits in ``exclusive``.
         self._work_available = threading.Condition(lock)
         self._handed_over = threading.Condition(lock)
-        # See ``run``.
+        # The periodic task that ``run`` was given, and when it is due next.
         self._cron: Callable[[], float] = lambda: math.inf
         self._next_cron_s = math.inf
 
@@ -106,7 +106,8 @@ class Applier:
                 first = self.applied_index + 1
                 if first > self._core.log.commit_index:
                     return
-                # None: they are on the disk, from which only raft-applier reads.
+                # None means that the entries are only on disk. Only raft-applier reads them from
+                # there.
                 entries = self._core.entries_to_apply(first, bytes_max)
                 if not may_take_long and (
                     not entries
@@ -114,7 +115,9 @@ class Applier:
                     or is_busy
                     or self._clock.now_s() > until_s
                 ):
-                    self._is_slow = True  # which also ends ``has_work``, so that the loop can sleep
+                    # Leave the work to raft-applier. This also makes ``has_work`` False, so that
+                    # the event loop can sleep.
+                    self._is_slow = True
                 if not entries or (self._is_slow and not may_take_long):
                     self._work_available.notify()
                     return
@@ -124,7 +127,8 @@ class Applier:
                 self._machine.throttle(entries)
             self._apply(entries)
             if may_take_long and not self._unfinished:
-                self._run_cron_if_due()  # under load, this loop may not end for long
+                # Run the cron here too, because under load this loop may not end for a long time.
+                self._run_cron_if_due()
 
     def _apply(self, entries: Sequence[Entry]) -> None:
         """Apply ``entries``. The caller has acquired the state machine; this releases it."""
@@ -146,7 +150,8 @@ class Applier:
             if self._unfinished:
                 self._work_available.notify()
             elif self._is_wanted:
-                # Otherwise this thread would take it again first: under load, always.
+                # Hand the state machine directly to the waiting thread. If it were merely released,
+                # this thread would always take it again first under load.
                 self._is_wanted = False
                 self._handed_over.notify()
             else:
@@ -163,7 +168,7 @@ class Applier:
                     self._cluster_clock.become_authoritative(self._core.membership.full.voters)
                 self.applied_index = entries[-1].index
                 self._core.applied_to(self.applied_index)
-                # Continues in ``RequestTracker.on_applied``.
+                # The callback is ``RequestTracker.on_applied``, which answers the waiting requests.
                 self._on_applied(entries, results)
             if halt:
                 self._halt_locked(halt)
@@ -263,7 +268,11 @@ class Applier:
         return self.is_aborted or (self._stopping and not self._is_taken)
 
     def _await_overdue_save(self) -> None:
-        """Wait for a save that holds up entries. It can begin only while nobody owns the machine."""
+        """Give an overdue save the time to begin, if the state machine is holding entries back for
+        it.
+
+        A save can begin only while no thread owns the state machine.
+        """
         machine = self._machine
         if (machine.wants_save or machine.wants_save_retry) and machine.is_busy(0):
             self._on_save_overdue()

@@ -1,8 +1,9 @@
-"""``Backlog``: whether a node has applied what was committed while it started, or loaded a snapshot.
+"""Decides when a node has caught up with applying, after a start or a snapshot install.
 
-A read on a follower waits until all earlier entries are applied. Their number says little about that
-wait, because one entry may hold a thousand commands. So the wait is measured, in rounds, as for a
-learner's log (thesis 4.2.1): a round ends when all that was committed at its start is applied.
+A read on a follower waits until all earlier entries are applied. The number of those entries says
+little about that wait, because one entry may hold a thousand commands. So the wait is measured in
+rounds, as for a learner (thesis 4.2.1). A round ends when everything that was committed at its
+start is applied. The node has caught up when a round is short, or when rounds stop getting shorter.
 
 No I/O. The driver calls it under its lock.
 """
@@ -13,24 +14,28 @@ import math
 from typing import Final
 
 PROMPT_ROUND_S: Final = 0.25
-# A round that takes this share of the shortest so far gains nothing. After some in a row, the node is as
-# late as its load makes it, and to wait on would only hold up a rolling restart.
+# A round is no improvement if it takes at least this share of the shortest round so far. After
+# GAINLESS_ROUNDS_MAX such rounds in a row, the node's lag is due to its load. Waiting longer would
+# only hold up a rolling restart.
 GAINLESS_SHARE: Final = 0.97
 GAINLESS_ROUNDS_MAX: Final = 3
 
 
 class Backlog:
-    """The rounds since a start or a snapshot install."""
+    """Measures the catch-up rounds since a start or a snapshot install."""
 
     def __init__(self) -> None:
-        self.is_applied = False  # it stays true
-        self._target_index = 0  # of the current round; 0: none has begun
+        self.is_applied = False  # once True, it stays True
+        self._target_index = 0  # the index that ends the current round; 0 before the first
         self._began_s = 0.0
         self._shortest_round_s = math.inf
         self._gainless_count = 0
 
     def update(self, commit_index: int, applied_index: int, now_s: float) -> None:
-        """``commit_index`` is the cluster's, or 0 while this node does not know it."""
+        """End the current round if its entries are applied, and update ``is_applied``.
+
+        ``commit_index`` is the cluster's commit index, or 0 while this node does not know it.
+        """
         if self.is_applied or not commit_index or applied_index < self._target_index:
             return
         if self._target_index:

@@ -4,14 +4,16 @@ A deadline in Unix time would be as wrong as the clock of the server that set it
 once a year ahead, a lock would last for a year. So timestamps and deadlines use the cluster's own
 time. It starts as Unix time when the cluster is bootstrapped. From then on:
 
-Rule 1: it advances with a clock that cannot be set, and that also runs during suspend.
+Rule 1: cluster time advances with a *steady* clock, which cannot be set and also runs during
+suspend.
 Rule 2: members exchange their times, and the latest wins. So a new leader continues where the old
 one was.
-Rule 3: a server that has just started only estimates it from its wall clock, and adopts the time of
-any synchronized server. If all have just started, the median of their wall clocks decides, as soon
-as the leader has applied its log.
-Rule 4: an entry of the log says how far Unix time is ahead (``StateMachine.clock_offset_ms``). The
-median of the members' wall clocks decides that, so one wrong clock changes nothing.
+Rule 3: a server that has just started only estimates cluster time from its wall clock. It becomes
+*synchronized* by adopting the time of any synchronized server. If all have just started, the median
+of their wall clocks decides, as soon as the leader has applied its log.
+Rule 4: a log entry records the offset from cluster time to Unix time
+(``StateMachine.clock_offset_ms``). The offset follows the median of the voters' wall clocks, so one
+wrong clock changes nothing.
 
 The safety of the log does not depend on any of this. The node's lock guards this module's state.
 """
@@ -26,9 +28,9 @@ from raft.core.membership import MemberId
 from raft.core.messages import ClockReport
 from raft.util.clock import steady_ms, wall_ms
 
-# A smaller step of a wall clock causes neither a log entry nor a message.
+# A wall clock that jumps by less than this causes neither a log entry nor a report to the peers.
 STEP_MS: Final = 250
-# Clock skew that triggers a warning. It does no harm here, but may elsewhere.
+# A clock skew this large triggers a warning. Raft is not affected, but other software may be.
 SKEW_WARNING_S: Final = 5
 
 
@@ -36,7 +38,8 @@ class _PeerClock(NamedTuple):
     """The latest report of a member."""
 
     wall_ms: float  # its wall clock minus our steady clock
-    offset_ms: int | None  # its wall clock minus cluster time; None: it only guessed that time
+    # The member's wall clock minus cluster time. None if the member was not synchronized.
+    offset_ms: int | None
 
 
 class ClusterClock:
@@ -56,18 +59,19 @@ class ClusterClock:
         self._steady = steady
         self._wall = wall
         self._last_stamp_ms = last_stamp_ms
-        self.agreed_offset_ms = offset_ms  # by the entries that have been applied
+        self.agreed_offset_ms = offset_ms  # Unix time minus cluster time, from the applied log
         # Cluster time minus the steady clock. While ``is_synchronized``, it only grows.
         self._ahead_ms = self._estimate_cluster_offset_ms()
         self.is_synchronized = False
         self._peer_clocks: dict[MemberId, _PeerClock] = {}
-        self._reported_wall_ms = 0.0  # minus the steady clock, at the last report to the peers
+        # The wall clock minus the steady clock, when a jump was last reported to the peers.
+        self._reported_wall_ms = 0.0
 
     def _estimate_cluster_offset_ms(self) -> float:
         return max(self._last_stamp_ms, self._wall() - self.agreed_offset_ms) - self._steady()
 
     def now_ms(self) -> int:
-        """The cluster time now. From any thread, without the lock."""
+        """Return the current cluster time. Any thread may call this without the lock."""
         return int(self._steady() + self._ahead_ms)
 
     def advance_to(self, timestamp_ms: int) -> None:
@@ -83,7 +87,7 @@ class ClusterClock:
         offset_ms = report.wall_ms - report.cluster_ms if report.is_synchronized else None
         self._peer_clocks[report.sender] = _PeerClock(report.wall_ms - steady, offset_ms)
         if report.is_synchronized:
-            # If ours was a guess, it may have been ahead.
+            # If this server had only estimated the time, discard the estimate, which may be ahead.
             known = self._ahead_ms if self.is_synchronized else self._last_stamp_ms - steady
             self._ahead_ms = max(known, report.cluster_ms - steady)
             self.is_synchronized = True
@@ -91,11 +95,13 @@ class ClusterClock:
     def become_authoritative(self, voters: Iterable[MemberId]) -> None:
         """Make this server's time the reference for the others.
 
-        Call this only after the leader has applied its log: it depends on the timestamps and on
-        ``agreed_offset_ms``.
+        Call this only after the leader has applied its log, because the result depends on the log's
+        timestamps and on ``agreed_offset_ms``.
         """
         if not self.is_synchronized:
-            # In this order: a stall between the two must not put cluster time ahead for good.
+            # Read the wall clock first. A stall between the two reads then puts cluster time
+            # behind, not ahead. An error ahead would be permanent, because cluster time never goes
+            # back.
             wall, steady = self._wall(), self._steady()
             walls_ms = [self._peer_clocks[v].wall_ms for v in voters if v in self._peer_clocks]
             guess_ms = median_low([wall - steady, *walls_ms]) - self.agreed_offset_ms
@@ -121,7 +127,10 @@ class ClusterClock:
     # ---- Unix time ----
 
     def unix_us(self) -> int:
-        """Unix time as the members have agreed on it, in microseconds. From any thread, without the lock."""
+        """Return the Unix time that the members agree on, in microseconds.
+
+        Any thread may call this without the lock.
+        """
         return int(1000 * (self._steady() + self._ahead_ms + self.agreed_offset_ms))
 
     def offsets_ms(self, members: Iterable[MemberId]) -> Mapping[MemberId, int]:
@@ -135,8 +144,8 @@ class ClusterClock:
     def _offset_of(self, peer_clock: _PeerClock) -> int:
         if peer_clock.offset_ms is not None:
             return peer_clock.offset_ms
-        # The peer only estimated cluster time, so use ours: its current value, because ours may
-        # have been an estimate when the report arrived.
+        # The peer only estimated cluster time, so compare its wall clock with our cluster time. Use
+        # our current value, because ours may also have been an estimate when the report arrived.
         return round(peer_clock.wall_ms - self._ahead_ms)
 
     def skews_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
@@ -154,12 +163,14 @@ class ClusterClock:
         return f"this machine's clock is {abs(ahead_s):.0f} s {where} the other members': set it"
 
     def due_offset_ms(self, voters: Collection[MemberId], agreed_ms: int) -> int | None:
-        """The offset to agree on now, the median; None if ``agreed_ms`` is still right."""
+        """Return a new offset from cluster time to Unix time, or None if ``agreed_ms`` can stay.
+
+        The offset is the median over the voters' wall clocks.
+        """
         offsets = self.offsets_ms(voters).values()
         if 2 * len(offsets) <= len(voters):
-            return None  # the one clock that is known may be the wrong one
-        # With two members that differ there are two medians. The one closer to the old offset is
-        # right.
+            return None  # without a majority of the clocks, a wrong one could decide
+        # An even number of clocks has two medians. Choose the one closer to the old offset.
         medians = (median_low(offsets), median_high(offsets))
         offset_ms = min(medians, key=lambda ms: abs(ms - agreed_ms))
         return None if abs(offset_ms - agreed_ms) < STEP_MS else offset_ms

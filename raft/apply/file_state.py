@@ -4,16 +4,17 @@ The application implements the three methods of ``State``, and ``StateFile`` ada
 ``StateMachine``. A state that has gigabytes, or takes seconds to save, should implement
 ``StateMachine`` itself, which can save incrementally.
 
-The file ``state`` in the node's directory, which is also what another node is sent:
+The file is named ``state`` and lies in the node's directory. It also serves as the snapshot that is
+sent to other nodes. Its sections are:
 
     checksum        BLAKE2b of what follows
-    protocol        "RAFT", the protocol that the members have agreed on, how many chunks
-                    of long commands follow; each prefixed with its length
+    protocol        "RAFT", the protocol that the members have agreed on, the number of buffered
+                    chunks of long commands, and those chunks, each prefixed with its length
     position        index, term, index of the membership, length of the membership; the membership
     state           what ``State.save`` returned
 
 Until the members have agreed on a protocol, the second section is omitted, so that older versions
-can read the file. It is replaced atomically: a crash leaves the old file or the new one.
+can read the file. The file is replaced atomically, so a crash leaves the old one or the new one.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ log = logging.getLogger(__name__)
 
 CHECKSUM_BYTES: Final = 16
 _POSITION: Final = struct.Struct(">QQQI")
-_MAGIC: Final = b"RAFT"  # no index is so high that a position would begin with it
+# Marks the optional protocol section. No log index is high enough to begin with these bytes.
+_MAGIC: Final = b"RAFT"
 _PROTOCOL: Final = struct.Struct(">4sII")
 _LENGTH: Final = struct.Struct(">I")
 
@@ -61,7 +63,7 @@ class State(Protocol):
         state. So it must be deterministic: no clocks, files or random numbers. Put such inputs in
         the command.
 
-        If this raises an exception, so does ``propose``. The state counts as it is left.
+        If this raises an exception, so does ``propose``. Changes made before that are not undone.
         """
 
     def save(self) -> bytes:
@@ -93,7 +95,10 @@ class StateFile(StateMachine):
     """Adapts a ``State`` to ``StateMachine``, and persists it in one file."""
 
     def __init__(self, directory: Path, state: State, clock: Clock = REAL_CLOCK) -> None:
-        """Load what was saved there. Raises StateError if that is damaged, OSError, or what ``state`` does."""
+        """Load the state saved in ``directory``, if there is one.
+
+        Raises StateError if the file is damaged, OSError, or any exception that ``state`` raises.
+        """
         self._clock = clock
         self._path = directory / "state"
         self._state = state
@@ -106,7 +111,8 @@ class StateFile(StateMachine):
             self.position = saved.position
             self._load(saved)
         else:
-            # Or a bug in these methods would crash all nodes at their first save.
+            # Try ``save`` and ``load`` now. A bug in them would otherwise crash all nodes later, at
+            # their first save.
             state.load(self._serialize_state())
 
     @contextmanager
@@ -120,7 +126,7 @@ class StateFile(StateMachine):
                 self._holder = None
 
     def check_not_held(self) -> None:
-        """Raise RuntimeError if this thread would wait for itself."""
+        """Raise RuntimeError if this thread holds the state's lock, because it would deadlock."""
         if self._holder == threading.get_ident():
             raise RuntimeError("a Replica can't be called from its State, or from within read")
 
@@ -160,7 +166,9 @@ class StateFile(StateMachine):
                 elif entry.kind is EntryKind.PROTOCOL:
                     if int(entry.data) > PROTOCOL:
                         if results:
-                            break  # it comes again, as the first
+                            # Return the earlier results first. The next call begins with this entry
+                            # and raises.
+                            break
                         raise NewerProgramNeededError(_protocol_too_new_message(int(entry.data)))
                     self._protocol = max(self._protocol, int(entry.data))
                 results.append(result)
@@ -232,7 +240,8 @@ class FileWriter:
     def finish(self) -> Snapshot:
         data = self._file.getvalue()
         position = _decode(data).position
-        # Here, where a full disk only means that the state has to be sent again.
+        # Write the file here and not in ``install``. At this point a full disk only means that the
+        # snapshot has to be sent again.
         write_new_file(self._machine.received_path, [data])
         return position
 

@@ -1,7 +1,7 @@
 """The file ``halted`` in a data directory: the hash check has stopped this node.
 
-It holds the reason, for the operator. Only its existence counts, so a full disk that takes the name
-but not the text still records the halt. Versions before 0.8.0 ignore it.
+The file holds the reason, for the operator. The node checks only that it exists, so the halt is
+recorded even if a full disk leaves the file empty. Versions before 0.8.0 ignore the file.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ REASON_BYTES_MAX: Final = 1024
 
 
 class HaltFile:
-    """Keeps a halt of the hash check across restarts."""
+    """Records in a file that the state hash check has halted this node, to survive restarts."""
 
     def __init__(self, directory: Path, hash_check: HashCheck) -> None:
         """Halt ``hash_check`` if the directory has the file. Raises OSError."""
         self._path = directory / NAME
         self._hash_check = hash_check
-        self._lock = threading.Lock()  # held while the file changes; guards the next two
+        self._lock = threading.Lock()  # held while the file changes; guards the next two fields
         self._exists = self._path.exists()
-        self._has_failed = False  # the last attempt to change it
+        self._has_failed = False  # whether the last attempt to change the file failed
         if self._exists:
             with self._path.open("rb") as file:
                 reason = " ".join(file.read(REASON_BYTES_MAX).decode(errors="replace").split())
@@ -40,7 +40,10 @@ class HaltFile:
             log.critical("%s", hash_check.halt_reason)
 
     def update(self) -> None:
-        """Create or remove the file, if the halt has begun or ended. Call it again after a failure."""
+        """Create or remove the file, if the halt has begun or ended.
+
+        A disk error is only logged. The next call tries again.
+        """
         with self._lock:
             reason = self._hash_check.halt_reason
             if bool(reason) == self._exists:

@@ -7,7 +7,8 @@ that differs stops serving, even the leader. If no majority agrees, no state can
 leader stops serving. A witness has no state and does not count.
 
 A halt outlasts a restart (``raft/apply/halt_file.py``). But a restart rebuilds the state from the
-disk, which may never have had the fault. So that halt ends once the state equals a leader's.
+disk, which may never have had the fault. So after a restart, the halt ends as soon as the node's
+hash equals the leader's.
 
 The replies also tell the leader which nodes keep up with applying, and so can take over at once.
 
@@ -28,17 +29,19 @@ class HashCheck:
     def __init__(self, me: MemberId) -> None:
         self._me = me
         self.halt_reason = ""  # why this node must not serve
-        self._is_halt_resumed = False  # it is about the state of an earlier process
-        self.mismatch = ""  # on the leader: whose states differ
-        self.differing: set[MemberId] = set()  # the same by their ids; they have halted
-        self.request: HashReport | None = None  # the leader's latest, not answered yet
+        self._is_halt_resumed = False  # True if the halt dates from before the last restart
+        self.mismatch = ""  # on the leader: a message that names the nodes that differ
+        self.differing: set[MemberId] = set()  # the ids of those nodes, which have halted
+        self.request: HashReport | None = None  # the leader's latest request, if unanswered
         self._own = (0, 0)  # (index, hash) of this node's last request or reply
         # On the leader: hashes received for its last request.
         self._answers: dict[MemberId, int] = {}
-        self.prompt_members: set[MemberId] = set()  # on the leader: see ``record_prompt_members``
+        # On the leader: the members that answered the last check quickly, and so keep up with
+        # applying.
+        self.prompt_members: set[MemberId] = set()
 
     def resume_halt(self, reason: str) -> None:
-        """Halt at the start, because an earlier process had halted."""
+        """Begin in the halted state, because this node had halted before it was restarted."""
         self.halt_reason, self._is_halt_resumed = reason, True
 
     def start_check(
@@ -51,17 +54,20 @@ class HashCheck:
         return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
 
     def record_prompt_members(self) -> None:
-        """On the leader, shortly after ``start_check``: record who has applied its index by now."""
+        """On the leader: record the members that have answered the current check by now.
+
+        Call this shortly after ``start_check``. Those members keep up with applying entries.
+        """
         self.prompt_members = set(self._answers)
 
     def on_disconnected(self, member_id: MemberId) -> None:
-        """Stop counting a peer as prompt: it may restart, and then has much to apply."""
+        """Stop counting a disconnected peer as up to date. If it restarts, it has much to apply."""
         self.prompt_members.discard(member_id)
 
     def answer(self, applied_index: int, hash_there: int | None) -> list[HashReport]:
         """On a follower: return the reply, once the requested index is applied.
 
-        ``hash_there`` is None if it does not know the hash there any more.
+        ``hash_there`` is this node's state hash at that index, or None if it is no longer known.
         """
         request = self.request
         if request is None or request.applied_index > applied_index:

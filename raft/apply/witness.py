@@ -1,24 +1,27 @@
 """Witness: a voter that stores the tail of the log, but no state.
 
-It is for two good machines and a small one. It stores, acknowledges and votes like any voter. So
-what one *full* server and the witness hold survives the death of that server. It applies nothing,
-so it needs little memory, and it can neither serve callers nor send a state.
+A witness lets a cluster run on two good machines and a small one. It stores, acknowledges and votes
+like any voter. The servers that have the state are called *full*. An entry that one full server and
+the witness hold survives the death of that server. The witness applies nothing, so it needs little
+memory, and it can neither serve callers nor send a snapshot.
 
-Rule 1: it may campaign and win, because it may have the longest log (paper 5.4.1). It leads only to
-bring the others up to date, and transfers leadership as soon as one is
+Rule 1: a witness may campaign and win, because it may have the longest log (paper 5.4.1). It leads
+only to bring the others up to date, and transfers the leadership as soon as one has the whole log
 (``Leadership.pick_witness_successor``).
-Rule 2: leadership is never transferred to it, and it is never named as the leader
+Rule 2: the leadership is never transferred to a witness, and callers are never told that it leads
 (``RaftCore.leader``).
-Rule 3: it receives only the position of a snapshot, not its data, and sends neither.
-Rule 4: a cluster has at most one, and always a full voter with all that is committed
+Rule 3: a witness receives only the position of a snapshot, not its data. It sends no snapshots.
+Rule 4: a cluster has at most one witness, and always a full voter with all committed entries
 (``Membership.reason_not_to_add``, ``RaftCore.change_membership``).
-Rule 5: it keeps a long log, and drops none of it while no full server leads.
-Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead. Nor does a
-leader guess that time by its clock, which on a small machine may have no battery.
-Rule 7: its directory says that it is a witness. The membership can't: a change may leave it out.
+Rule 5: a witness keeps a long log, and drops none of it while no full server leads.
+Rule 6: a witness never sets the cluster time, because it does not apply the entries that record the
+offset to Unix time. A leader also ignores the witness's wall clock when it estimates the cluster
+time, because a small machine's clock may have no battery.
+Rule 7: the data directory records that a node is a witness. The membership is not enough, because
+it does not list a node that was removed or is yet to be added.
 
-If a full server dies while the other one lacks more than the witness's log holds, nothing is served
-until the first one is back. Nothing is lost.
+If a full server dies while the other one lacks more entries than the witness's log holds, nothing
+is served until the first one is back. No data is lost.
 """
 
 from __future__ import annotations
@@ -33,12 +36,13 @@ from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry
 from raft.core.membership import Snapshot
 
-# What it keeps in memory has to be small, however long its log is: the newest entries; a segment, which is
-# read as a whole at a start; and 24 bytes for each write to the log (``raft/storage/wal_index.py``).
+# These limits keep a witness's memory small, however long its log is. They bound the newest entries
+# in memory, the size of a segment, which is read whole at startup, and the log's index, which takes
+# 24 bytes for each write (``raft/storage/wal_index.py``).
 WITNESS_WINDOW_BYTES_MAX: Final = 1024 * 1024
 SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
 WITNESS_ENTRIES_MAX: Final = 1_000_000
-POSITION_BYTES_MAX: Final = 1024 * 1024  # nearly all of it is the membership
+POSITION_BYTES_MAX: Final = 1024 * 1024  # the largest snapshot accepted; mostly the membership
 
 
 class _EmptyState(State):
@@ -55,7 +59,7 @@ class WitnessMachine(StateFile):
     """The state machine of a witness: skips every entry, and saves only its position."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises StateError or OSError."""
+        """Load the position saved in ``directory``. Raises StateError or OSError."""
         super().__init__(directory, _EmptyState())
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raft.util.clock import Clock
 
-TRACED_EVENTS_MAX: Final = 1024  # events that are remembered, of each kind
+TRACED_EVENTS_MAX: Final = 1024  # how many log writes, and how many commits, are remembered
 
 _Event = TypeVar("_Event", tuple[int, float, float], tuple[int, float])
 
@@ -19,49 +19,58 @@ _Event = TypeVar("_Event", tuple[int, float, float], tuple[int, float])
 class WritePhases(NamedTuple):
     """The time that a write spent in each phase, in seconds."""
 
-    queue: float  # until its write began
+    queue: float  # until the write to the log began
     disk: float  # until it was on this node's disk
     majority: float  # until it was committed
-    apply: float  # until the state machine had done it
+    apply: float  # until the state machine had applied it
 
 
 class LatencyTrace:
-    """Timestamps of recent log writes and commits. Lock-free: an occasional wrong figure does no harm."""
+    """Timestamps of recent log writes and commits.
+
+    It takes no lock, because an occasional wrong figure does no harm.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._writing = -1, math.inf, math.inf  # the write that began last
+        self._writing = -1, math.inf, math.inf  # the latest write: last index, start, end
         self.clear()
 
     def clear(self) -> None:
         """Forget the past events."""
-        # The last index of each event; then when its write began and ended, or when it was applied.
+        # A write is stored as (last index, start time, end time), and a commit as (last index, time
+        # at which applying began).
         self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_EVENTS_MAX)
         self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_EVENTS_MAX)
 
     def record_write_began(self, index: int) -> None:
-        """The entries up to this one are about to be written."""
+        """Record that the entries up to ``index`` are about to be written."""
         self._writing = index, self._clock.now_s(), math.inf
 
     def record_written(self) -> None:
-        """The write that began last is on the disk."""
+        """Record that the latest write is on the disk."""
         self._written.append((*self._writing[:2], self._clock.now_s()))
 
     def record_committed(self, index: int) -> None:
-        """The entries up to this one are committed, and are about to be applied."""
+        """Record that the entries up to ``index`` are committed, and are about to be applied."""
         self._committed.append((index, self._clock.now_s()))
 
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
-        """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
-        writing = self._writing  # read first: meanwhile it may end, and the next may begin
+        """Split the time from ``began_s`` to ``ended_s`` into the phases of entry ``index``.
+
+        Return None if the entry is no longer traced, or was written before ``began_s``.
+        """
+        # Read this before ``_written``. Another thread may finish this write and begin the next one
+        # in between, and the write would then be found in neither place.
+        writing = self._writing
         write = _event_for(index, self._written) or _event_for(index, [writing])
         commit = _event_for(index, self._committed)
         first = write or commit
         if first is None or first[1] < began_s:
             return None
-        # With asynchronous replication, it is answered before its commit.
+        # With asynchronous replication, a write is answered before it is committed.
         committed_s = commit[1] if commit else ended_s
-        # Others may have committed it before this node has begun to write it.
+        # The followers may have committed the entry before this node has begun to write it.
         write_began_s, written_s = write[1:] if write else (math.inf, math.inf)
         steps = (min(each, ended_s, committed_s) for each in (write_began_s, written_s, ended_s))
         times = accumulate((began_s, *steps, ended_s), max)
@@ -69,7 +78,7 @@ class LatencyTrace:
 
 
 def _event_for(index: int, events: Sequence[_Event]) -> _Event | None:
-    """The first event that reaches ``index``. Another thread may append meanwhile."""
+    """Return the first event at or after ``index``. Another thread may append meanwhile."""
     if not events or events[-1][0] < index:
         return None
     return events[min(bisect_left(events, (index,)), len(events) - 1)]

@@ -1,8 +1,8 @@
 """Durable file operations, and disk space queries.
 
 File systems differ more than their manuals say. If one lacks a call that only makes things faster
-or safer, this module does without it and logs that. A full disk is distinguished from a failing
-one: it can be fixed while the node waits.
+or safer, this module does without the call, and logs that. A full disk is distinguished from a
+failing disk, because an operator can fix it while the node waits.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raft.util.libc import IS_LINUX, file_system_type, load_durable_pwrite
 
 log = logging.getLogger(__name__)
 
-# A system call that this kernel, this file system or a filter of system calls does not allow.
+# The errors of a system call that the kernel, the file system or a seccomp filter does not allow.
 NOT_SUPPORTED: Final = frozenset(
     {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.ENOTTY, errno.EOPNOTSUPP, errno.EPERM}
 )
@@ -44,9 +44,9 @@ RECOVERABLE_DISK_ERRORS: Final = {
 }
 
 
-# File systems (statfs(2)) whose sources show that a write with RWF_DSYNC is synced. Others take the
-# flag and sync nothing: FUSE with direct I/O, 9p without a cache, SMB without an oplock. An overlay
-# is as good as what lies below it, which nobody tells.
+# The file systems (by statfs(2) type) whose source code shows that RWF_DSYNC syncs the write. Some
+# others accept the flag and sync nothing: FUSE with direct I/O, 9p without a cache, SMB without an
+# oplock. Overlayfs is left out, because statfs does not reveal the file system underneath.
 _HONORS_DSYNC: Final = frozenset(
     {
         0xEF53,  # ext4
@@ -60,7 +60,10 @@ _HONORS_DSYNC: Final = frozenset(
 
 
 class RecoverableDiskError(OSError):
-    """A write failed with one of RECOVERABLE_DISK_ERRORS. Nothing was synced or is in doubt."""
+    """A write failed with one of RECOVERABLE_DISK_ERRORS, such as a full disk.
+
+    No sync has failed, so the data written earlier is safe, and the write may be repeated.
+    """
 
 
 class DiskErrorTranslator:
@@ -82,7 +85,8 @@ translate_disk_errors: Final = DiskErrorTranslator()  # stateless, so one instan
 
 def sync(fd: int) -> None:
     """Make a file durable, or the names in a directory. Raises OSError."""
-    if not IS_LINUX:  # fsync of macOS leaves it in the drive's own memory
+    # On macOS, fsync leaves the data in the drive's cache. Only F_FULLFSYNC flushes that cache.
+    if not IS_LINUX:
         try:
             fcntl.fcntl(fd, _F_FULLFSYNC)
             return
@@ -98,11 +102,11 @@ class DiskOps:
 
     pwrite: Callable[[int, bytes, int], int] = os.pwrite
     fdatasync: Callable[[int], None] = os.fdatasync if IS_LINUX else sync
-    fsync: Callable[[int], None] = sync  # for directories, and for a file that was cut
+    fsync: Callable[[int], None] = sync  # for directories and truncated files
     ftruncate: Callable[[int, int], None] = os.ftruncate
     rename: Callable[[Path, Path], None] = os.rename
     unlink: Callable[[Path], None] = os.unlink
-    # pwrite and fdatasync in one call; None: there is no such call, so make the two.
+    # Does pwrite and fdatasync in one system call. None if the system has no such call.
     pwrite_durably: Callable[[int, bytes, int], int] | None = None
 
 
@@ -110,7 +114,7 @@ def disk_ops_for(directory: Path) -> DiskOps:
     """The best ``DiskOps`` for the file system of ``directory``, which need not exist yet."""
     if not IS_LINUX or file_system_type(str(_nearest_existing_dir(directory))) not in _HONORS_DSYNC:
         return DiskOps()
-    if not hasattr(os, "RWF_DSYNC"):  # as the Pythons of conda-forge and uv
+    if not hasattr(os, "RWF_DSYNC"):  # missing from the Python builds of conda-forge and uv
         return DiskOps(pwrite_durably=load_durable_pwrite())
 
     # Linux can write and sync in one call. After each system call a thread has to queue for
@@ -125,15 +129,16 @@ def write_all(pwrite: Callable[[int, bytes, int], int], fd: int, data: bytes, of
     """Write all of ``data``, in one call if possible. Raises RecoverableDiskError or OSError."""
     with translate_disk_errors:
         written = pwrite(fd, data, offset)
-        while written < len(data):  # the disk may be full, which the next call will tell
+        # A short write may mean that the disk is full. The next call then raises the error.
+        while written < len(data):
             written += pwrite(fd, data[written:], offset + written)
 
 
 def create_owner_only_file(path: Path) -> BinaryIO:
     """Create a file that only its owner may read, replacing whatever is there.
 
-    Somebody else may have put a link there, if others can write to the directory. It is removed,
-    and not followed. Raises OSError.
+    If others can write to the directory, they may have put a symbolic link at ``path``. Such a link
+    is removed, not followed. Raises OSError.
     """
     path.unlink(missing_ok=True)
     return create_with_write_back(path)
@@ -158,16 +163,17 @@ def write_atomically(path: Path, content: bytes) -> None:
 def sync_directory(directory: Path, fsync: Callable[[int], None] = sync) -> None:
     """Make the directory's names durable after one was created, renamed or removed.
 
-    To sync a file saves its content, not its name: after a power failure the file could be missing.
-    Shared folders of virtual machines, and some network disks, can't sync a directory.
+    Syncing a file saves its content but not its name, so the file could be missing after a power
+    failure. Shared folders of virtual machines and some network disks can't sync a directory. That
+    only logs a warning.
     """
     DirectorySyncHandle(directory).sync(fsync)
 
 
 class DirectorySyncHandle:
-    """A directory whose names can be synced even when no more files can be opened.
+    """Keeps a directory open, so that it can be synced even at the limit of open files.
 
-    It closes when nobody uses it.
+    The descriptor is closed when the handle is garbage collected.
     """
 
     def __init__(self, path: Path) -> None:
@@ -178,7 +184,7 @@ class DirectorySyncHandle:
             os.close(self._fd)
 
     def sync(self, fsync: Callable[[int], None] = sync) -> None:
-        """See ``sync_directory``."""
+        """Make the directory's file names durable. See ``sync_directory``."""
         try:
             fsync(self._fd)
         except OSError as error:
@@ -193,14 +199,15 @@ class DirectorySyncHandle:
 
 @cache
 def log_once(level: int, text: str) -> None:
-    """Log this, unless this process has logged it before: a file system does not change."""
+    """Log ``text`` unless this process has logged it before."""
     log.log(level, "%s", text)
 
 
 # ---- Inspecting a disk -------------------------------------------------------------------------
 
 
-# For a file system that reports no size, as ramfs does. Only a failed write shows its limit.
+# The size assumed for a file system that reports none, such as ramfs. Its real limit shows only
+# when a write fails.
 _SIZELESS_BYTES: Final = 1 << 50
 
 
@@ -211,7 +218,10 @@ def file_size_rlimit() -> int:
 
 
 def bytes_total(directory: Path) -> int:
-    """The most that this process could ever keep in the directory, which need not exist yet."""
+    """Return the most bytes that this process could ever store in the directory.
+
+    The directory need not exist yet.
+    """
     try:
         status = os.statvfs(directory)
     except OSError:
@@ -233,7 +243,7 @@ def is_same_disk(first: Path, second: Path) -> bool:
 
 def _nearest_existing_dir(directory: Path) -> Path:
     """The directory, or the nearest one above it that exists."""
-    if directory.exists():  # listing the parents would cost more than the measurement
+    if directory.exists():  # the usual case, and much cheaper than listing the parents
         return directory
     return next(path for path in directory.absolute().parents if path.exists())
 
@@ -243,5 +253,5 @@ def is_gone(path: Path, opened: os.stat_result) -> bool:
     try:
         return not os.path.samestat(path.stat(), opened)
     except OSError as error:
-        # ESTALE: another host has removed it from a network disk that both use.
+        # ESTALE means that another host has removed the file from a shared network disk.
         return error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)

@@ -19,10 +19,11 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-# Below the reserve, the application may reject writes that need space. Below the floor, nothing is
-# written, so that everything already accepted still fits. The floor is low, because deletions are
-# written too. A warning comes long before. On a small disk each limit is a share of the total: in a
-# container, /dev/shm has 64 MiB.
+# Three thresholds of free space. Below the first, a warning is logged. Below the reserve, the
+# application may reject writes that need space. Below the floor, all new writes are rejected, so
+# that those already accepted still fit. The floor is low, because deletions have to be logged too.
+# On a small disk, such as the 64 MiB of /dev/shm in a container, each threshold is a share of the
+# disk's size instead.
 DISK_WARNING_BYTES: Final = 256 * 1024 * 1024
 DISK_RESERVE_BYTES: Final = 64 * 1024 * 1024
 DISK_FLOOR_BYTES: Final = 8 * 1024 * 1024
@@ -32,8 +33,9 @@ DISK_FLOOR_SHARE: Final = 1 / 32
 # Hysteresis: a low disk recovers only at this many times the reserve. Otherwise two nodes at the
 # limit would pass the leadership back and forth.
 RECOVERY_FACTOR: Final = 1.25
-# A disk is slow if this many small writes in a row took this long, until it has been idle for a
-# while. Large writes are slow anywhere.
+# A disk counts as slow when SLOW_WRITES_MIN small writes in a row have each taken SLOW_WRITE_S.
+# That ends with a fast write, or SLOW_FOR_S after the last slow one. Large writes are not counted,
+# because they are slow on any disk.
 SLOW_WRITES_MIN: Final = 3
 SLOW_WRITE_S: Final = 0.25
 SMALL_WRITE_BYTES: Final = 1024 * 1024
@@ -64,14 +66,14 @@ class DiskHealth:
         self._machine = machine
         self.disk_space = DiskSpace.PLENTY  # at the last check; any thread may read it
         self._free_bytes = self._warning_bytes = DISK_WARNING_BYTES
-        self._write_error = ""  # why the disk takes nothing now
+        self._write_error = ""  # why the disk refuses writes; "" if it accepts them
         self.is_hung = False
-        # How many ticks the current write has taken. A paused process counts none.
+        # How many ticks the current write has taken. Ticks do not pass while the process is paused.
         self._writing_ticks = 0
         self._writes_done = self._writes_watched = 0
         self.sync_s = 0.0  # the duration of the last small write, with its sync
-        self._slow_count = 0  # of such writes in a row
-        self._synced_s = 0.0  # when the last one ended
+        self._slow_count = 0  # the number of slow small writes in a row
+        self._synced_s = 0.0  # when the last slow write ended
 
     @property
     def is_slow(self) -> bool:
@@ -93,7 +95,7 @@ class DiskHealth:
 
     @property
     def hang_cause(self) -> str:
-        """Why a write does not end."""
+        """The reason why the current write does not finish, for messages."""
         return self._write_error or "the disk hangs"
 
     @property
@@ -112,7 +114,7 @@ class DiskHealth:
         return ""
 
     def write_rejection(self, disk_space: DiskSpace) -> str:
-        """Which writes are rejected while the cluster has this ``disk_space``; "" if none."""
+        """Return a message that says which writes are refused at ``disk_space``; "" if none are."""
         if disk_space is DiskSpace.PLENTY:
             return ""
         what = self._machine.refused_when_short if disk_space is DiskSpace.LOW else "all writes"
@@ -128,14 +130,17 @@ class DiskHealth:
         before = self._severity
         total_bytes = self._disk.bytes_total()
         self._warning_bytes = warning_bytes(total_bytes)
-        state_free_bytes = self._machine.bytes_free()  # first, because it may free some
+        # Ask the state machine first, because the call may free some disk space.
+        state_free_bytes = self._machine.bytes_free()
         log_free_bytes = self._disk.bytes_free()
         self._free_bytes = free_bytes = min(log_free_bytes, state_free_bytes)
         factor = 1 if self.disk_space is DiskSpace.PLENTY else RECOVERY_FACTOR
         if free_bytes >= factor * reserve_bytes(total_bytes):
             self.disk_space = DiskSpace.PLENTY
         elif log_free_bytes >= floor_bytes(total_bytes):
-            self.disk_space = DiskSpace.LOW  # even if the state can't grow: deletions shrink it
+            # The log still has room. Even if the state can't grow, deletions must be accepted,
+            # because they shrink it.
+            self.disk_space = DiskSpace.LOW
         else:
             self.disk_space = DiskSpace.NONE
         if before != self._severity:
@@ -156,7 +161,7 @@ class DiskHealth:
         self._write_error = refusal
 
     def on_write_succeeded(self, took_s: float, entries: Sequence[Entry]) -> None:
-        """Record a write that has synced ``entries``, or had nothing to do."""
+        """Record a successful write to the log, which took ``took_s``. ``entries`` may be empty."""
         self._writes_done += 1
         is_slow = took_s >= SLOW_WRITE_S
         if entries and not (

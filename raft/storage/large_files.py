@@ -1,10 +1,11 @@
 """Writes and frees large files in steps, so that the log's syncs get in between.
 
 Syncing or deleting some hundred MB in one call holds up every other sync on that file system for
-hundreds of milliseconds, and clients wait for those of the log.
+hundreds of milliseconds. Clients would notice, because their writes wait for the log's syncs.
 
-Rule: a file is truncated only if it has no name left, and no process has it open. Only Linux can
-tell the latter, and write back without a sync. Elsewhere this module makes the ordinary calls.
+Rule: a file is truncated only if it is already deleted and no other process has it open. Only Linux
+can check the latter, and only Linux can write dirty pages back without a sync. On other systems
+this module makes the ordinary calls.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from typing import Any, BinaryIO, Final
 from raft.util.libc import IS_LINUX, write_back
 
 WRITE_STEP_BYTES: Final = 256 << 10
-# For passes over a file that is being filled. Most of it is clean, and each step takes the GIL.
+# The step size and the pause of ``written_back_in_steps``, which repeatedly goes over a growing
+# file. Its steps are larger, because most of the file is already clean and each step takes the GIL.
 PASS_STEP_BYTES: Final = 1 << 20
 PASS_PAUSE_S: Final = 0.1
 FREE_STEP_BYTES: Final = 8 << 20
@@ -56,10 +58,11 @@ def create_with_write_back(path: Path) -> BinaryIO:
 
 @contextmanager
 def written_back_in_steps(path: Path) -> Iterator[None]:
-    """Write the file at ``path`` back while the block fills it, on the thread ``write-back``.
+    """Flush the file at ``path`` to disk in small steps while the ``with`` block fills it.
 
-    Otherwise the kernel does that at some point, all at once. The block may create the file, and
-    must not rely on ``fcntl`` locks on it. Raises OSError.
+    The thread ``write-back`` does the flushing. Otherwise the kernel would flush everything at once
+    at some point. The block may create the file. It must not rely on ``fcntl`` locks on the file,
+    because the thread releases them whenever it closes the file. Raises OSError.
     """
     is_done = threading.Event()
     errors: list[OSError] = []
@@ -69,11 +72,12 @@ def written_back_in_steps(path: Path) -> Iterator[None]:
             while not is_done.wait(PASS_PAUSE_S):
                 with suppress(FileNotFoundError), path.open("rb") as file:
                     write_back(file.fileno(), PASS_STEP_BYTES)
-        except OSError as error:  # a later sync would not report it again
+        # Keep the error for the caller, because a later sync would not report it again.
+        except OSError as error:
             errors.append(error)
 
     thread = threading.Thread(target=run, name="write-back", daemon=True)
-    with suppress(RuntimeError):  # no thread is left
+    with suppress(RuntimeError):  # the process can't start more threads
         thread.start()
     try:
         yield
@@ -87,9 +91,10 @@ def written_back_in_steps(path: Path) -> Iterator[None]:
 
 @contextmanager
 def freed_in_steps(path: Path) -> Iterator[None]:
-    """Free the file at ``path`` in steps, if the block deletes or replaces it.
+    """Free the disk space of ``path`` in steps, if the ``with`` block deletes or replaces it.
 
-    If a truncated file must not come back after a power failure, the block syncs the directory.
+    The block should sync the directory if the old file must not reappear, truncated, after a power
+    failure.
     """
     fd = None
     with suppress(OSError):
@@ -111,27 +116,33 @@ def close_in_steps(fd: int) -> None:
     with suppress(OSError):
         status = os.fstat(fd)
         if IS_LINUX and not status.st_nlink and status.st_size > FREE_STEP_BYTES:
-            # Opened anew, because a lease would not notice a child that has inherited ``fd``.
+            # Open the file again instead of keeping ``fd``. A child process may have inherited
+            # ``fd``, and the lease in ``_free`` would not detect that child.
             own_fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY)
     os.close(fd)
     if own_fd is not None:
         try:
             threading.Thread(target=_free, args=(own_fd,), name="file-free", daemon=True).start()
-        except RuntimeError:  # no thread is left
+        except RuntimeError:  # the process can't start more threads
             os.close(own_fd)
 
 
 def await_freed() -> None:
-    """Wait until all files are freed. The exit of the process would free the rest at once."""
+    """Wait until the ``file-free`` threads have freed their files.
+
+    Call this before exiting, because the exit would free the remaining space in one slow step.
+    """
     for thread in threading.enumerate():
-        if thread.name == "file-free" and thread.is_alive():  # else it has yet to start
+        # A thread that has not started yet is listed too, but can't be joined.
+        if thread.name == "file-free" and thread.is_alive():
             thread.join()
 
 
 def _free(fd: int) -> None:
     with suppress(OSError), open(fd, "wb", buffering=0):
-        # The kernel refuses a write lease on a file that is open elsewhere. It reports a broken
-        # lease by a signal, and the default one would kill the process.
+        # Take a write lease, which the kernel refuses if the file is open elsewhere. The kernel
+        # reports a broken lease with a signal. Choose SIGURG, because the default, SIGIO, would
+        # kill the process.
         fcntl.fcntl(fd, _F_SETSIG, signal.SIGURG)
         fcntl.fcntl(fd, _F_SETLEASE, fcntl.F_WRLCK)
         for size_bytes in reversed(range(0, os.fstat(fd).st_size, FREE_STEP_BYTES)):

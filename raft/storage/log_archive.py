@@ -4,12 +4,12 @@ A log drops its oldest segments when a saved state covers them. With ``keep_drop
 the directory under another name. Any process may read all of them, while the member goes on
 writing.
 
-Rule 1: the name of an archived segment says which of its entries are valid. Others in it were
-replaced, and their replacements may be gone: resetting a log (``ReplicationLog.reset``) leaves a
-gap.
+Rule 1: the name of an archived segment says which of its entries are valid. Its other entries were
+replaced and must not be used, even if their replacements are missing: resetting a log
+(``ReplicationLog.reset``) leaves a gap in the archive.
 Rule 2: members may differ at the end of their logs, where entries are not committed. Of two entries
-with one index the one of the higher term counts (paper 5.4.3). So the log that would win an
-election comes first, and the others only fill its gaps, with what was committed for sure.
+with the same index, the one with the higher term counts (paper 5.4.3). So the log that would win an
+election is read first. The others only fill its gaps, with entries that are known to be committed.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class SegmentRange(NamedTuple):
 class MemberLog(NamedTuple):
     """The log segments of one member, archived and live."""
 
-    last: tuple[int, int]  # term and index of its last entry: the higher, the better
+    # The term and index of the last entry. The log with the higher pair is more up to date.
+    last: tuple[int, int]
     ranges: Sequence[SegmentRange]  # in the order of their indexes; there may be gaps
 
 
@@ -83,7 +84,8 @@ def scan_member_log(directory: Path) -> MemberLog | None:
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
     segments = sorted(directory.glob("log-*.seg"))
-    # In this order: one that leaves the log meanwhile is found twice.
+    # List the live segments before the archived ones. A segment that is archived in between is then
+    # found twice instead of being missed.
     kept = archived_ranges(directory)
     if len(segments) > 1 and is_incomplete_segment(segments[-1]):
         segments.pop()
@@ -105,9 +107,10 @@ def scan_member_log(directory: Path) -> MemberLog | None:
 
 
 def committed_prefix(log: MemberLog, index: int) -> MemberLog:
-    """The part of ``log`` that is surely committed if the member saved its state at ``index``.
+    """Return the part of ``log`` that is known to be committed.
 
-    The rest may have been replaced. Archived segments are committed.
+    ``index`` is where the member saved its state. Entries up to there are committed, and so are all
+    archived segments. Later entries may have been replaced.
     """
     ranges = (
         each if each.path.suffix == ".kept" else each._replace(end=min(each.end, index + 1))
@@ -117,9 +120,9 @@ def committed_prefix(log: MemberLog, index: int) -> MemberLog:
 
 
 def ranges_after(logs: Sequence[MemberLog], index: int) -> Iterator[SegmentRange]:
-    """Yield the ranges of the entries after ``index``, up to the first that no log has.
+    """Yield the segment ranges that hold the entries after ``index``, until no log has the next.
 
-    ``logs`` are in their order, the best first.
+    ``logs`` must be sorted with the most up-to-date log first, which is preferred.
     """
     while (segment_range := _range_at(logs, index + 1)) is not None:
         yield segment_range
@@ -127,14 +130,15 @@ def ranges_after(logs: Sequence[MemberLog], index: int) -> Iterator[SegmentRange
 
 
 def _range_at(logs: Sequence[MemberLog], index: int) -> SegmentRange | None:
-    # What others have beyond the end of the best log was never committed.
+    # Entries beyond the end of the most up-to-date log were never committed.
     end_max = logs[0].last[1] + 1 if logs else 0
     for log in logs:
         at = bisect_right(log.ranges, index, key=lambda each: each.first)
         if at and index < (end := min(log.ranges[at - 1].end, end_max)):
             return SegmentRange(index, end, log.ranges[at - 1].path)
         if at < len(log.ranges):
-            end_max = min(end_max, log.ranges[at].first)  # from there on, this log is better
+            # Fill only the gap: this more up-to-date log continues at that index.
+            end_max = min(end_max, log.ranges[at].first)
     return None
 
 
@@ -165,7 +169,8 @@ def _open(path: Path) -> BinaryIO:
     try:
         return path.open("rb")
     except FileNotFoundError:
-        start = path.name[: len("log-") + 8]  # it may be kept under a name that tells more
+        # Archiving renames the file, but keeps the sequence number at the start of its name.
+        start = path.name[: len("log-") + 8]
         for kept in path.parent.glob(f"{start}-*.kept"):
             return kept.open("rb")
         raise
@@ -192,5 +197,7 @@ def _read(path: Path) -> list[Entry]:
                     del entries[appended[0].index - entries[0].index :]
                 entries += appended
         except TornRecordError:
-            pass  # it is being written, or a crash came between: nobody relies on it
+            # The last record is still being written, or was torn by a crash. It was never
+            # acknowledged, so it can be ignored.
+            pass
     return entries

@@ -3,7 +3,8 @@
 Rule 1: ``append`` returns only when all its entries are on the disk: one write, one sync.
 Rule 2: after a failed write or sync nothing is appended any more. The kernel may have marked the
 pages as clean although they never reached the disk, so a second sync would succeed and save
-nothing. Only a restart finds out what is there.
+nothing. Only a restart finds out what is there. The exception is a write that the disk has refused,
+for example because it is full (RecoverableDiskError). It may be repeated.
 Rule 3: a record that was written is never changed. To replace an entry, a new record with the same
 index is appended. It supersedes the old entry and all entries after it.
 Rule 4: after the last record, a file holds nothing but zeros. They mark its clean end.
@@ -20,9 +21,9 @@ A data directory, and what is in its files (integers big-endian, numbers in name
     log-....seg.torn                    the last torn tail that was cut from this segment
     log-<sequence>-<first>-<end>.kept   an archived segment; entries <first> to <end> - 1 are valid
 
-    Each append is one *record*: a header (length, kind, two CRC32) and a payload. The header never
-    crosses a sector boundary. The payload is the hard state, if it changed, followed by the entries
-    as ``raft/core/entries.py`` encodes them.
+Each append is one *record*: a header (length, kind, two CRC32) and a payload. The header never
+crosses a sector boundary. The payload is the hard state, if it changed, followed by the entries as
+``raft/core/entries.py`` encodes them.
 
 Only the thread that holds the core's Ready may append, save the identity or close the log. Any
 thread may read. Read on in ``raft/storage/wal_recovery.py`` (opening the log) and

@@ -2,7 +2,7 @@
 
 A segment is a header, records, and zeros. Numbers are big-endian, and sizes are in bytes:
 
-    header   "RLOG" | version 4 | sequence 4 | starts over 4 | first index 8 | base term 8 | term 8 |
+    header   "RLOG" | version 4 | sequence 4 | is reset 4 | first index 8 | base term 8 | term 8 |
              voted for 64 | CRC32 4
     record   length 4 | kind 4 | CRC32 of the payload 4 | CRC32 of these 4 | payload
     payload  term 8 and voted for, in a record of kind 1; then entries
@@ -11,10 +11,10 @@ A segment is a header, records, and zeros. Numbers are big-endian, and sizes are
 The base term is the term of the entry before the first index.
 
 A disk writes a sector whole or not at all. So after a crash, sectors of the last record may be
-missing, which shows as zeros. That is a *torn* record: nobody relies on it, and it can be cut
-off. Anything else is damage, and stops the node. If the two look the same, it counts as damage,
-with two exceptions: a last record of which nothing is left, and a last record in
-which a whole sector is zero.
+missing, and read as zeros. That is a *torn* record. It was never acknowledged, so it can be cut
+off. Anything else is corruption, and stops the node. Where the two look the same, corruption is
+assumed, with two exceptions: a last record that is all zeros, and a last record in which a whole
+sector is zero.
 
 Nothing here changes a file. The files are listed at the top of ``raft/storage/wal.py``.
 """
@@ -34,8 +34,9 @@ from raft.core.entries import Entry, HardState, UnknownKindError, decode_entries
 from raft.core.membership import Identity
 
 IDENTITY_NAME = "identity.json"  # marks a directory as the data directory of a node
-FORMAT_VERSION = 2  # of identity.json and of segments; 1 was never released
-# Of a witness's identity.json. An older version must not mistake it for a node with an empty state.
+FORMAT_VERSION = 2  # for identity.json and for segments; no release has version 1
+# A witness's identity.json has its own version, so that older releases refuse the directory. They
+# would otherwise mistake the witness for a node with an empty state.
 WITNESS_FORMAT_VERSION = 3
 _READ_BYTES = 4 << 20  # recovery reads a segment in chunks of this size
 SECTOR_BYTES = 512
@@ -59,7 +60,7 @@ class WitnessRoleMismatchError(DataDirError):
     """A witness's directory is opened for a full node, or the other way round. Nothing was changed."""
 
     def __init__(self, directory: Path, *, is_witness: bool) -> None:
-        """``is_witness`` is what the directory says."""
+        """``is_witness`` is the role recorded in the directory, not the requested role."""
         its, other = ("a witness", "a full node") if is_witness else ("a full node", "a witness")
         super().__init__(
             f"{directory} belongs to {its}: start it as that, or give {other} an empty directory"
@@ -108,7 +109,8 @@ class CorruptLogError(DataDirError):
 
 def decode_error(path: Path, offset: int, error: Exception) -> DataDirError:
     """The exception to raise for a record whose decoding failed with ``error``."""
-    if isinstance(error, UnknownKindError):  # its checksum is right, so it is no damage
+    # The record's checksum is right, so a newer version wrote it. It is not corrupt.
+    if isinstance(error, UnknownKindError):
         return UnknownFormatError(path, f"is of a later version: {error}")
     return CorruptLogError(path, offset, str(error))
 
@@ -143,23 +145,24 @@ _CRC_BYTES = 4  # at the end of each header, over everything before it
 
 
 def archived_path(segment: Path, first: int, end: int) -> Path:
-    """The path for an archived segment with the valid entries ``first`` to before ``end``."""
+    """Return the archive path for a segment whose valid entries are ``first`` to ``end`` - 1."""
     start, _, _ = segment.stem.rpartition("-")
     return segment.with_name(f"{start}-{first:016x}-{end:016x}.kept")
 
 
 class SegmentHeader(NamedTuple):
-    """The log's state when the segment was created, so it can be read without earlier ones.
+    """The log's state when a segment was created.
 
-    If there are some, the header also shows whether they belong to the same log.
+    It lets the segment be read without the earlier ones. If earlier segments exist, recovery uses
+    it to check that they belong to the same log.
     """
 
     sequence: int  # the order of the files
-    is_reset: bool  # no segment before this one counts, see ReplicationLog.reset
+    is_reset: bool  # True if all earlier segments are obsolete: see ReplicationLog.reset
     # The first entry that was written to the segment; it holds none before that. The next segment
     # may have a lower one, if its first record replaces entries further back.
     first_index: int
-    base_term: int  # of the entry before first_index
+    base_term: int  # the term of the entry before first_index
     hard_state: HardState
 
 
@@ -173,7 +176,10 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
-    """``data`` is the segment's first sector. Raises CorruptLogError or UnknownFormatError."""
+    """Decode the header in ``data``, which is the segment's first sector.
+
+    Raises CorruptLogError or UnknownFormatError.
+    """
     magic, version = data[:4], int.from_bytes(data[4:8], "big")
     if len(data) < 8 or magic != _SEGMENT_MAGIC:
         raise CorruptLogError(path, 0, "not a segment of the log")
@@ -200,17 +206,17 @@ def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
 
 
 def next_record_offset(end: int) -> int:
-    """Where the next record begins after one that ends at ``end``: there, or at the next sector.
+    """Return the offset of the record that follows a record ending at ``end``.
 
-    A record's header never crosses the border of a sector. So after a power failure it is there, or
-    all of it is missing.
+    That is ``end`` itself, or the start of the next sector if the header would cross a sector
+    boundary. So after a power failure, a header is either complete or missing entirely.
     """
     left_bytes = -end % SECTOR_BYTES
     return end + left_bytes if 0 < left_bytes < RECORD_HEADER_BYTES else end
 
 
 def encode_record(hard_state: HardState | None, *entries: bytes) -> bytes:
-    """One record. ``entries`` are encoded, in any number of buffers."""
+    """Encode one record. ``entries`` are already encoded, and may be split into many buffers."""
     kind, payload = _ENTRIES, entries
     if hard_state is not None:
         voted_for = (hard_state.voted_for or "").encode()
@@ -261,10 +267,10 @@ def _data_end(fd: int, size_bytes: int) -> int:
 
 
 def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, bytes]]:
-    """Offset, size, kind and payload of each record, until only zeros are left.
+    """Yield the offset, size, kind and payload of each record, until only zeros are left.
 
-    If not a single byte of the last record is on the disk, it looks as if it was never written.
-    Raises TornRecordError if a crash explains what is found, otherwise CorruptLogError.
+    A last record of which no byte reached the disk is treated as never written. Raises
+    TornRecordError for damage that a crash can explain, and CorruptLogError for any other.
     """
     data_end = _data_end(fd, size_bytes)
     offset, want_bytes = SEGMENT_HEADER_BYTES, _READ_BYTES
@@ -284,7 +290,9 @@ def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, in
                 raise _classify_bad_payload(path, offset + at, payload, data_end)
             yield offset + at, end - at, kind, payload
             at = next_record_offset(offset + end) - offset
-        if at == 0:  # no whole record: it is longer than what was read, or than the file
+        # The buffer holds no complete record. Either the file ends within the record, or a larger
+        # read is needed.
+        if at == 0:
             if offset + len(buffer) >= size_bytes:
                 raise TornRecordError(offset, "the file ends within a record")
             want_bytes = end
@@ -292,10 +300,11 @@ def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, in
 
 
 def _classify_bad_header(path: Path, fd: int, offset: int, size_bytes: int) -> Exception:
-    """Classify a record header with a wrong checksum: it is torn only if its sector is missing.
+    """Return the error for a record header with a wrong checksum: torn or corrupt.
 
-    Then there are zeros up to the sector's border. Later sectors of the same record may be there.
-    But there can't be another record after it, because only one write is in flight at a time.
+    The record is torn only if its first sector was never written, which leaves zeros up to the
+    sector boundary. Later sectors of the same record may exist. But no other record can follow,
+    because only one write is in flight at a time.
     """
     data = os.pread(fd, size_bytes - offset, offset)
     if not _is_zero(data[: SECTOR_BYTES - offset % SECTOR_BYTES]):
@@ -305,8 +314,8 @@ def _classify_bad_header(path: Path, fd: int, offset: int, size_bytes: int) -> E
     return TornRecordError(offset, "zeros in place of the last record's header")
 
 
-# How a record's header begins: a length that is not 0, and a kind. Finds every header, and little
-# else.
+# Matches the start of a record header: a nonzero length and a valid kind. It finds every real
+# header, and few false ones.
 _HEADER_LIKE = re.compile(rb"(?=[\x00-\x7f].{3}\0\0\0[\0\1])(?!\0{4})", re.DOTALL)
 
 
@@ -324,10 +333,11 @@ def _holds_a_record(data: bytes) -> bool:
 
 
 def _classify_bad_payload(path: Path, offset: int, payload: bytes, data_end: int) -> Exception:
-    """Classify a payload with a wrong checksum: torn only if it is the last, and lacks a sector.
+    """Return the error for a payload with a wrong checksum: torn or corrupt.
 
-    The rule is etcd's (wal/decoder.go, isTornEntry). The header is whole, so the sector in which it
-    ends is there. Only the sectors after that one can be missing.
+    The record is torn only if it is the last one and one of its sectors is all zeros. etcd has the
+    same rule (wal/decoder.go, isTornEntry). The header is intact, so the sector in which it ends
+    was written, and only later sectors are checked.
     """
     start = offset + RECORD_HEADER_BYTES
     if start + len(payload) >= data_end:
@@ -372,7 +382,7 @@ def decode_identity(path: Path, data: bytes) -> Identity:
     try:
         fields = json.loads(data)
         fields.pop("crc32")
-        # Compared as bytes, so that no change goes unnoticed, by hand or by a bad disk.
+        # Compare the bytes, not just the fields, to detect any edit by hand or damage by the disk.
         if data != encode_identity(fields):
             raise ValueError("its checksum is wrong")
         version = fields.pop("format_version")

@@ -21,22 +21,24 @@ from raft.core.entries import Entry, HardState
 class ContiguousRecords(NamedTuple):
     """Records that lie in one segment, in file order, so that one read gets them all."""
 
-    sequence: int  # of the segment
+    sequence: int  # the segment's sequence number
     offsets: array[int]
-    bounds: array[int]  # by record: the index at which the next record takes over
+    # For each record: the log index at which its valid entries end (exclusive).
+    bounds: array[int]
     end: int  # offset at which the last record ends
 
 
 class WalIndex:
-    """The position of each record (24 bytes each), and the terms in runs.
+    """Maps log indexes to the file positions of their records, and to their terms.
 
-    Invariant: rows are in the order of first indexes and of file positions alike. A row counts up
-    to the first index of the next row: whatever its record holds beyond was replaced.
+    Four parallel arrays hold one row of 24 bytes for each record. Invariant: the rows are sorted
+    both by first index and by file position. A record is valid up to the first index of the next
+    row. Any later entries in it have been replaced.
     """
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, None)
-        self.base_term = 0  # of the entry before the first; 0 if there never was one
+        self.base_term = 0  # the term of the entry before the first; 0 if there never was one
         self.term_runs: list[tuple[int, int]] = []  # (first index, term) of each run of equal terms
         # Guards the following fields. For memory work only: never held during disk I/O.
         self._lock = threading.Lock()
@@ -48,7 +50,7 @@ class WalIndex:
         self._sizes = array("I")
 
     def validate_record(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
-        """Why this can't be the next record; None if it is valid."""
+        """Return why such a record can't be appended next, or None if it can."""
         if hard_state is not self.hard_state:
             term, voted_for = self.hard_state
             if hard_state.term < term:
@@ -133,7 +135,7 @@ class WalIndex:
         return sequence
 
     def segment_span(self, sequence: int) -> tuple[int, int]:
-        """The valid entries of a segment: the first index, and the one after the last."""
+        """Return the first valid index in a segment, and the index after its last valid entry."""
         with self._lock:
             begin = bisect_left(self._sequences, sequence)
             end = bisect_right(self._sequences, sequence)
@@ -150,9 +152,10 @@ class WalIndex:
     # ---- Any thread ----
 
     def locate(self, first: int, last: int, bytes_max: int) -> list[ContiguousRecords]:
-        """Where to read ``first`` to ``last``: the first record, and bytes_max on disk after it.
+        """Return the file positions of the records that hold the entries ``first`` to ``last``.
 
-        IndexError if the log does not hold all of them.
+        The result covers the first record and about ``bytes_max`` further bytes, so it may end
+        before ``last``. Raises IndexError if the log does not hold the whole range.
         """
         runs = []
         # Hold the lock throughout: otherwise a new record could replace entries already located.
@@ -180,7 +183,7 @@ class WalIndex:
         return runs
 
     def tail_start(self, bytes_max: int) -> int:
-        """The first index of the record with which the last ``bytes_max`` bytes begin."""
+        """Return the first index of the record in which the log's last ``bytes_max`` bytes begin."""
         with self._lock:
             row = len(self._sizes)
             while row > 0 and bytes_max > 0:

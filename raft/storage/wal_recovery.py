@@ -1,10 +1,10 @@
 """Crash recovery: opens the write-ahead log, verifies all of it, and cuts a torn tail.
 
 Rule 1: a crash can leave the last record incomplete (a *torn tail*). It was never acknowledged, so
-it is cut, and kept as a copy. Any other damage stops the node: the damaged entries may be ones that
-a majority counts on.
-Rule 2: what is read may be in the page cache only. So it is rewritten and synced before anything
-relies on it.
+it is cut off, and a copy is kept. Any other damage stops the node, because a majority may count on
+the damaged entries.
+Rule 2: data that recovery reads may exist only in the page cache. So the last record is written
+again, and every segment is synced, before anything relies on them.
 
 The files and their format: ``raft/storage/wal.py`` and ``raft/storage/wal_format.py``.
 """
@@ -43,14 +43,18 @@ def torn_tail_path(path: Path) -> Path:
 
 
 class Segment:
-    """An open segment file. It closes when unreferenced, so dropping it waits for no reader."""
+    """An open segment file.
+
+    The file is closed when the last reference goes away. So compaction can drop a segment without
+    waiting for its readers.
+    """
 
     def __init__(self, path: Path, fd: int, first_index: int) -> None:
         self.path = path
         self.fd = fd
         self.first_index = first_index
-        # Where the last record ends. Invariant: from there to its end the file holds zeros, unless
-        # the disk has just refused a write and took a part of it.
+        # The offset at which the last record ends. Invariant: the rest of the file holds zeros,
+        # unless ``was_refused`` is set. A refused write may have left some of its bytes there.
         self.records_end = SEGMENT_HEADER_BYTES
         self.was_refused = False
         self.size_bytes = SEGMENT_HEADER_BYTES  # the file's length
@@ -76,7 +80,7 @@ class WalRecovery:
         # Segments that are obsolete because the log was reset.
         self.obsolete: list[Path] = []
 
-        for path in directory.glob("ahead-*.tmp"):  # which versions up to 0.5.0 may leave
+        for path in directory.glob("ahead-*.tmp"):  # versions up to 0.5.0 may leave such files
             disk.unlink(path)
         headers = self._open_segments()
         for header in headers:
@@ -84,9 +88,9 @@ class WalRecovery:
             self._replay(is_last=header is headers[-1])
         last = self.segments.get(self.last_sequence)
         if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
-            # A crash came between its creation and its first record. If that was to be a
-            # replacement, the segment begins further back than the next record will. So create it
-            # again when it is needed.
+            # The last segment is empty, so the node crashed between creating it and writing its
+            # first record. If that record was to replace entries, the segment's first index is
+            # lower than the next append's. So delete the segment. It is created again when needed.
             disk.unlink(self.segments.pop(self.last_sequence).path)
             self.last_sequence -= 1
 
@@ -95,8 +99,8 @@ class WalRecovery:
         paths = sorted(self._directory.glob("log-*.seg"))
         if self._identity is not None and not paths:
             raise CorruptLogError(self._directory, 0, "the log of this member is missing")
-        # The first segment was durable before the identity was. So a crash can't have cut it short
-        # if there is an identity.
+        # The first segment is made durable before the identity is saved. So if there is an
+        # identity, an incomplete only segment is corruption, not the result of a crash.
         if (len(paths) > 1 or (paths and self._identity is None)) and is_incomplete_segment(
             paths[-1]
         ):
@@ -122,8 +126,9 @@ class WalRecovery:
         """Advance to this segment, after checking that it continues the ones before it."""
         _sequence, _is_reset, first, base_term, hard_state = header
         path = self.segments[header.sequence].path
-        # A segment that begins before all entries that are left has replaced them all. The segments
-        # that held what it follows have been dropped.
+        # Start the index afresh at the oldest segment, or at a segment that begins before all
+        # remaining entries and so replaces them all. In both cases the entries before it were
+        # compacted.
         if self.last_sequence == 0 or first < self.index.first:
             self.index.reset(first, base_term)
         if self.last_sequence == 0:
@@ -165,8 +170,8 @@ class WalRecovery:
             # clean, and nowhere else. The next sync would not write it. So write it again (Rebello
             # et al., "Can Applications Recover from fsync Failures?", ATC 2020).
             write_all(self._disk.pwrite, fd, os.pread(fd, end - offset, offset), offset)
-        # The last writes of a killed process may not be on the disk yet, and from here on others
-        # rely on them.
+        # The last writes of a killed process may not have reached the disk. Sync them before this
+        # node acknowledges them.
         self._disk.fdatasync(fd)
 
     def _replay_record(self, path: Path, offset: int, kind: int, payload: bytes) -> None:
@@ -193,10 +198,10 @@ class WalRecovery:
         self.index.add(hard_state, entries, self.last_sequence, offset, size_bytes)
 
     def _cut_torn_tail(self, path: Path, fd: int, offset: int) -> None:
-        """Cut the last segment at ``offset``, after a copy of the rest is safe.
+        """Truncate the last segment at ``offset``, after saving a durable copy of the torn bytes.
 
-        The cut has to be durable before anything is appended. Otherwise a shorter record could take
-        the torn one's place, with the end of the torn one behind it.
+        The truncation must be durable before anything is appended. Otherwise a shorter record could
+        overwrite the start of the torn one, and the leftover bytes would look like corruption.
         """
         torn = os.pread(fd, os.fstat(fd).st_size - offset, offset).rstrip(b"\0")
         copy = torn_tail_path(path)
