@@ -24,11 +24,10 @@ from raft.util.histogram import LatencyHistogram
 class CommitProgress(NamedTuple):
     """How far the log is committed, at one instant."""
 
-    term: int  # the current one
-    committed_term: int  # of the last committed entry
-    last_indexes: dict[
-        int, int
-    ]  # of the committed entries, for those given terms that the log still has
+    term: int  # the current term
+    committed_term: int  # the term of the last committed entry
+    # The last committed index of each requested term. Terms that the log does not have are left out.
+    last_indexes: dict[int, int]
 
 
 class InternalApi:
@@ -44,15 +43,18 @@ class InternalApi:
         return self._driver.idleness.is_idle
 
     def note_activity(self) -> None:
-        """End the idleness within a tick."""
+        """Record activity, so that an idle node resumes its normal timers within a tick."""
         self._driver.idleness.note_activity()
 
     def pause_cron_if(self, may_pause: Callable[[float], bool]) -> None:
-        """Let an idle leader skip ``cron`` for as many seconds as ``may_pause`` agrees to."""
+        """Let an idle leader skip its ``cron`` calls while ``may_pause(seconds)`` returns True."""
         self._driver.idleness.may_pause_cron = may_pause
 
     def call_when_idleness_ends(self, resume: Callable[[], None]) -> None:
-        """Call ``resume`` each time, with the node's lock held: it may only wake a thread."""
+        """Call ``resume`` whenever this node stops being idle.
+
+        The node's lock is held during the call, so ``resume`` should only wake a thread.
+        """
         self._driver.idleness.on_end.append(resume)
 
     # ---- The node's state ----
@@ -81,7 +83,7 @@ class InternalApi:
 
     @property
     def has_caught_up_once(self) -> bool:
-        """Whether it has applied all that was committed before it started. It stays true."""
+        """Whether this node has applied all that was committed before it started. Stays True."""
         return self._driver.has_caught_up_once
 
     @property
@@ -95,7 +97,7 @@ class InternalApi:
 
     @property
     def cluster_level(self) -> int:
-        """The level on which the members have agreed."""
+        """The application level (``PeerVersion.level``) on which the members have agreed."""
         return self._driver.machine.level
 
     def availability(self) -> Availability:
@@ -105,7 +107,10 @@ class InternalApi:
     # ---- Requests that the application sends to the leader itself ----
 
     def writable_leader(self) -> WritableLeader | None:
-        """See ``RequestTracker.writable_leader``."""
+        """Return the leader that a write would go to now, or None if it would have to wait.
+
+        See ``RequestTracker.writable_leader``.
+        """
         with self._driver.lock:
             return self._driver.tracker.writable_leader()
 
@@ -168,9 +173,12 @@ class InternalApi:
         return deepcopy(self._driver.writer.write_durations)
 
     def forget_write_phases(self) -> None:
-        """Free what ``write_phases`` knows of past writes."""
+        """Free the timestamps of past writes that are kept for ``write_phases``."""
         self._driver.applier.latency_trace.clear()
 
     def write_phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
-        """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
+        """Split the time from ``began_s`` to ``ended_s`` into the phases of entry ``index``.
+
+        Return None if the entry is no longer traced, or was written before ``began_s``.
+        """
         return self._driver.applier.latency_trace.phases(index, began_s, ended_s)

@@ -1,9 +1,9 @@
 """Adds and removes members on behalf of a ``Replica``.
 
-Only the leader can. Another node forwards the change as an admin request
+Only the leader can change the membership. Any other node forwards the change as an admin request
 (``raft/transport/admin_requests.py``), which needs the cluster's secret. The request is a JSON
-array: the cluster, the change, its argument. So is the reply: empty, or the name of an error and
-its text.
+array of the cluster id, the kind of change and its argument. The reply is a JSON array too. It is
+empty on success, and otherwise holds the error's class name and text.
 
 Each admin request is served on its own thread, ``peer-handshake``.
 """
@@ -33,8 +33,8 @@ from raft.transport.links import REFUSED_PREFIX
 from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.util.json_input import parse_json
 
-# Stands for whichever node listens at an address. It must differ from ``NO_CLUSTER``: a handshake
-# addressed to that id entitles the caller to an admin request.
+# A placeholder member id for whichever node listens at an address. It must differ from
+# ``NO_CLUSTER``, because a handshake addressed to that id begins an admin request.
 UNKNOWN_ID: Final = "f" * 16
 _ROLE_REQUEST: Final = '["role"]'
 _ERRORS: Final = {
@@ -64,7 +64,7 @@ class MembershipChanger:
         self._forward = forward
         self._auth = auth
         self._changes = {"add": self._add, "remove": self._remove}
-        # As long as a write may wait.
+        # A change may wait as long as a write does.
         self._timeout_s = 2 * node.config.election_timeout_max_s
 
     def change(self, what: str, argument: str) -> None:
@@ -124,7 +124,10 @@ class MembershipChanger:
     # ---- On the leader ----
 
     def _wait_for_settled_membership(self) -> Membership:
-        """Wait until the membership may change. Promoting a learner is a change of its own."""
+        """Wait until no membership change is in progress, and return the membership.
+
+        The automatic promotion of a learner also counts as a change.
+        """
         node, until_s = self._node, self._node.clock.now_s() + self._timeout_s
         while True:
             node.wait_until_applied()
@@ -136,7 +139,7 @@ class MembershipChanger:
                 time.sleep(TICK_S)
 
     def _commit_membership_change(self, member_id: str, newcomer: Member | None) -> None:
-        """Add the newcomer, which has this id; with None, remove the member that has it."""
+        """Add ``newcomer`` under ``member_id``, or remove that member if ``newcomer`` is None."""
         while True:
             members = self._wait_for_settled_membership()
             if newcomer is None:
@@ -158,7 +161,7 @@ class MembershipChanger:
                     raise
 
     def _add(self, address: str) -> None:
-        """Add a node and wait until it votes: only then does it add fault tolerance."""
+        """Add a node, and wait until it is a voter. Only then does it improve fault tolerance."""
         before = self._node.membership
         member_id, until_s = (
             self._add_as_learner(address),
@@ -177,7 +180,8 @@ class MembershipChanger:
                 )
             time.sleep(TICK_S)
         if not before.is_voter(member_id):
-            # The others can commit its promotion without it.
+            # The other voters can commit the promotion alone, so the new voter may still lack
+            # entries.
             self._wait_for_replication(member_id, until_s)
 
     def _wait_for_replication(self, member_id: MemberId, until_s: float) -> None:
@@ -200,7 +204,8 @@ class MembershipChanger:
         hello = self._probe_address(Member(UNKNOWN_ID, address, host, port, port, voter=False))
         if known is not None and known.member_id == hello.sender:
             return known.member_id
-        # The members may agree on that protocol at any moment.
+        # Refuse an older node even if the cluster does not use CHUNKS_PROTOCOL yet, because the
+        # members may agree on it at any moment.
         if hello.peer_version.protocol < CHUNKS_PROTOCOL:
             raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
         if (moved := node.membership.get(hello.sender)) is not None:

@@ -5,8 +5,8 @@ and any member adds others (``raft/membership_changes.py``). Applications with l
 their own log settings, wire up a ``RaftNode`` themselves, as this module does.
 
 Rule 1: a fatal error stops the node, never the process. The thread ``raft-failure`` cleans up.
-Rule 2: while members run older versions, this node uses nothing that they don't support. The leader
-detects when all are upgraded, and logs that in an entry.
+Rule 2: while members run older versions, this node uses no feature that they lack. The leader
+detects when all members are upgraded, and records that in a log entry.
 """
 
 from __future__ import annotations
@@ -100,27 +100,28 @@ class Replica:
         first start: it bootstraps the cluster. The others wait until a member calls ``add_member``
         with their address.
 
-        A ``witness`` votes and keeps the newest log, but takes no calls, and ``state`` is not used.
-        It is for a small third machine. Give it at every start of that node, and a large
-        ``log_bytes_max`` too.
+        A ``witness`` votes and keeps the newest part of the log, but serves no calls, and ``state``
+        is not used. It is meant for a small third machine. Pass ``witness=True`` at every start of
+        that node, and set a large ``log_bytes_max`` in its ``config``.
 
-        With ``forward=False`` only the leader takes ``propose``, ``read``, ``add_member`` and
+        With ``forward=False`` only the leader accepts ``propose``, ``read``, ``add_member`` and
         ``remove_member``. A follower raises NotLeaderError, and no call waits for an election.
 
-        ``name`` is how the others call this node; the default is its address.
+        ``name`` is the node's name in the cluster. The default is its address.
 
         ``on_fatal`` is called with the error when a fatal error, such as a broken disk, has stopped
         this node. By then it is closed, and its methods raise FailedError. Pass
         ``raft.end_process`` to exit the process then.
 
-        Only nodes that know the ``secret`` are accepted. Given several, this node authenticates
-        with the first and accepts all; "" among them accepts nodes that have none. With ``tls`` all
-        connections are encrypted, and both ends present a certificate; with ``tls_optional`` only
-        where both ends can. ``transport`` (see ``raft.testing``) and ``clock`` are for tests.
+        Only nodes that know the ``secret`` are accepted. Given several secrets, this node
+        authenticates with the first and accepts all. An empty string among them admits nodes that
+        have no secret. With ``tls`` all connections are encrypted, and both ends present a
+        certificate. With ``tls_optional``, that applies only where both ends support TLS.
+        ``transport`` (see ``raft.testing``) and ``clock`` are for tests.
 
-        Raises DataDirError or StateError if the directory is damaged, in use or of the other kind
-        of node, AddressError if the port is in use, CertificateError, ValueError, OSError, or what
-        ``State.load`` or ``State.save`` does.
+        Raises DataDirError or StateError if the directory is damaged or in use, or if ``witness``
+        does not match it. Raises AddressError if the port is in use. May also raise
+        CertificateError, ValueError, OSError, or any exception of ``State.load`` or ``State.save``.
         """
         if found and witness:
             raise ValueError("a witness has no state, so it can't bootstrap a cluster")
@@ -133,19 +134,20 @@ class Replica:
         self._forward = forward
         self._boot_id = new_id()
         self._directory = Path(directory)
-        # Guards the next three, while this node enters a cluster, fails or is closed.
+        # Guards the next three fields, which change when this node joins a cluster, fails or
+        # closes.
         self._lock = threading.RLock()
         self._node: RaftNode | None = None
         self._is_closed = False
         self._fatal_error: BaseException | None = None
-        self._has_joined = threading.Event()  # a cluster; or it is closed
+        self._has_joined = threading.Event()  # set on joining a cluster, and also on close
         self._closing = threading.Lock()  # held until the node has stopped
 
         self._open_log = partial(
             open_log, self._directory, self._config.log_bytes_max, is_witness=witness
         )
         self._disk = self._open_log()
-        with ExitStack() as undo:  # on failure, so that the application may try again
+        with ExitStack() as undo:  # cleans up on failure, so the application may try again
             undo.callback(self._disk.close)
             self._machine = (
                 WitnessMachine(self._directory)
@@ -175,7 +177,8 @@ class Replica:
         assert me is not None
         if me.cluster_id:
             self._start()
-        elif found or self._disk.last_index:  # the second: a bootstrap was interrupted
+        # Entries in a log without a cluster id mean that an earlier bootstrap was interrupted.
+        elif found or self._disk.last_index:
             if not self._disk.last_index:
                 host, port = self._address
                 first_member = Member(me.member_id, me.node_id, host, port, port, voter=True)
@@ -186,7 +189,7 @@ class Replica:
             self._listener.start_accepting(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
-        """Reopen the log: a node recovers from what the log held when it was opened."""
+        """Reopen the log after writing to it, because a node starts from what was read at opening."""
         self._disk.close()
         self._disk = self._open_log()
 
@@ -243,7 +246,9 @@ class Replica:
         with self._closing:
             with self._lock:
                 self._is_closed = True
-                node = self._node  # it stays there, for a fault that has to abort it
+                # Keep ``_node`` set until the end, so that a fatal error during the close can abort
+                # it.
+                node = self._node
             self._has_joined.set()
             try:
                 if node is None:
@@ -284,7 +289,7 @@ class Replica:
 
         try:
             threading.Thread(target=clear_up, name="raft-failure", daemon=True).start()
-        except RuntimeError:  # no thread is left
+        except RuntimeError:  # the process can't start more threads
             clear_up()
 
     def __enter__(self) -> Self:
@@ -336,7 +341,7 @@ class Replica:
         - OutcomeUnknownError: the command may have been applied, or may still be. Trying again can
           apply it twice, so let the state recognise a command that comes again.
 
-        After all but the last, the command was certainly not applied.
+        After any of these errors except OutcomeUnknownError, the command was certainly not applied.
         """
         if not isinstance(command, bytes | bytearray | memoryview):
             raise TypeError(f"a command is bytes, not {type(command).__name__}: encode it first")
@@ -344,12 +349,13 @@ class Replica:
         with self._use_running_node() as node:
             self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                # It may just not have applied the upgrade yet.
+                # The cluster may already support forwarding, and this node may just not have
+                # applied that entry yet. Catch up first.
                 node.read_barrier(forward_to_leader=True)
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
-                with suppress(AskAgainError):  # it has waited, and there is a leader now
+                with suppress(AskAgainError):  # it waited for a leader, and there is one now
                     done = node.propose(commands, forward_to_leader=may_follow)
         (result,) = done.results
         if isinstance(result, Failure):
@@ -393,9 +399,10 @@ class Replica:
             return node.wait_for_leader(until_s - self._clock.now_s())
 
     def transfer_leadership(self) -> Member:
-        """Let another node lead, for instance before this machine is maintained; returns that one.
+        """Transfer the leadership to another node, for example before maintenance.
 
-        Raises NotLeaderError or NoLeaderError unless this one leads; BusyError if nobody took over.
+        Returns the new leader. Raises NotLeaderError or NoLeaderError if this node does not lead,
+        and BusyError if no other node took over.
         """
         with self._use_running_node() as node:
             return node.transfer_leadership()
@@ -403,21 +410,22 @@ class Replica:
     def add_member(self, address: str) -> None:
         """Add the node at ``address`` to the cluster. Does nothing if it is a member already.
 
-        It must be running, and new. This returns once it has the state and votes, or after twice
-        the longest election timeout. If a member has lost its directory, restart it and call this:
-        the new member replaces the old one.
+        That node must be running, and must not belong to a cluster yet. This returns once it has
+        the state and votes, or after twice the longest election timeout. If a member has lost its
+        directory, restart it and call this method: the new member replaces the old one.
 
-        Raises BusyError if nobody answers there, or another RaftError; after any, this may be
-        called again. ValueError: the cluster is full, has a witness already, or the node has a name
-        that is taken, too old a version, another secret or another cluster.
+        Raises BusyError if no node answers at the address, or another RaftError. The call may be
+        repeated after any of those. Raises ValueError if the cluster is full or already has a
+        witness, or if the node's name is taken, its version is too old, or its secret or cluster is
+        different.
         """
         with self._use_running_node():
             self._members.change("add", address)
 
     def remove_member(self, name: str) -> None:
-        """Remove a node from the cluster. It serves no requests from then on: close it.
+        """Remove a node from the cluster. It serves no requests afterwards, and should be closed.
 
-        Raises a RaftError. ValueError: there is no such member, or it is the last.
+        Raises a RaftError, or ValueError if there is no such member or it is the last voter.
         """
         with self._use_running_node():
             self._members.change("remove", name)

@@ -33,10 +33,10 @@ from raft.util.clock import RealDeadline
 
 S = TypeVar("S", bound=State)
 
-# A leader that is cut off is replaced in about a second.
+# Short timeouts for tests. With them, a leader that is cut off is replaced in about a second.
 QUICK: Final = NodeConfig(0.1, 0.8, 1.2)
 WAIT_TIMEOUT_S: Final = 60.0
-_PORT: Final = 1  # of all nodes: each has a host of its own
+_PORT: Final = 1  # all nodes use this port, each on a host of its own
 
 
 class _MemoryListener:
@@ -44,7 +44,8 @@ class _MemoryListener:
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address
-        # Each accepted socket with the host that dialled. None: the listener is closed.
+        # The incoming sockets, each with the host that dialled. None means that the listener is
+        # closed.
         self.backlog: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
         self.is_open = True
 
@@ -70,7 +71,7 @@ class Network:
     """Connects hosts in memory. Give ``network.host(name)`` to a ``Replica`` as its ``transport``."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # guards all that follows
+        self._lock = threading.Lock()  # guards the fields below
         self._ports: dict[tuple[str, int], _MemoryListener] = {}
         self._cuts: set[frozenset[str]] = set()  # pairs of hosts that can't reach each other
         self._connections: dict[frozenset[str], WeakSet[socket.socket]] = {}  # by pair of hosts
@@ -80,7 +81,7 @@ class Network:
         return _MemoryTransport(self, name)
 
     def cut(self, one: str, other: str) -> None:
-        """Partition two hosts: neither receives anything from the other, not even a close."""
+        """Partition two hosts. Their connections are shut down, and new ones time out."""
         pair = frozenset((one, other))
         with self._lock:
             self._cuts.add(pair)
@@ -101,7 +102,7 @@ class Network:
             return port
 
     def dial(self, host: str, address: tuple[str, int]) -> socket.socket:
-        """A connection from this host. Raises OSError."""
+        """Connect ``host`` to ``address``, and return the host's socket. Raises OSError."""
         pair = frozenset((host, address[0]))
         with self._lock:
             if pair in self._cuts:
@@ -135,13 +136,16 @@ class Cluster(Generic[S]):
     def __init__(
         self, make_state: Callable[[], S], size: int = 3, *, config: NodeConfig = QUICK
     ) -> None:
-        """Returns when all nodes vote. ``make_state`` is called for each start of a node."""
+        """Start the nodes, and wait until all of them are voters.
+
+        ``make_state`` is called each time a node starts.
+        """
         self._make_state = make_state
         self._config = config
         self.network = Network()
         self.replicas: dict[int, Replica] = {}  # the running nodes
-        self.states: dict[int, S] = {}  # of the running nodes; read one inside ``Replica.read``
-        self._numbers: set[int] = set()  # of all that have run
+        self.states: dict[int, S] = {}  # of running nodes; read them inside ``Replica.read``
+        self._numbers: set[int] = set()  # the numbers of all nodes ever started
         with ExitStack() as undo:
             self._directory = Path(undo.enter_context(TemporaryDirectory(prefix="raft-")))
             undo.callback(self._close_all)
@@ -199,7 +203,7 @@ class Cluster(Generic[S]):
 
         def is_found() -> bool:
             for number, replica in self.replicas.items():
-                with suppress(RaftError):  # it is cut off, and has just noticed
+                with suppress(RaftError):  # a deposed or isolated leader fails the read
                     if replica.is_leader and replica.read(lambda: True) and replica.is_leader:
                         found.append(number)
             return bool(found)

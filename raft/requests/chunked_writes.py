@@ -4,13 +4,13 @@ A node has one chunk in flight at a time, and proposes the next once it has appl
 other writes wait for one chunk on each link, however long the command is. When all chunks are
 applied, the write itself is proposed, with end markers in place of its long commands.
 
-Rule 1: until then the write is definitely not executed, whatever became of a chunk. So all errors
-up to there are definite.
-Rule 2: a write is for one leader. During an election its caller may give up and write something
-newer elsewhere. So it is returned to its caller, like any write that had to wait
-(``raft/requests/pending_writes.py``).
-Rule 3: the chunks of a failed write are dropped with the node's next long write. The node may also
-die, so the leader drops those of a stalled write.
+Rule 1: until its end markers are proposed, a write is definitely not executed, whatever became of
+its chunks. So no error up to that point leaves the outcome unknown.
+Rule 2: a chunked write does not continue under a new leader. During the election its caller may
+have given up and written something newer elsewhere. So the write is returned to its caller for a
+retry, like any write that had to wait for a leader (``raft/requests/pending_writes.py``).
+Rule 3: a node drops the chunks of its failed writes together with its next long write. Because the
+node may die first, the leader also drops the chunks of any write that has stalled.
 
 Guarded by the node's lock. Used by ``raft/requests/tracker.py``.
 """
@@ -44,7 +44,7 @@ class _ChunkedWrite:
     write_id: int
     pending: PendingRequest
     size_bytes: int
-    chunk: EntryChunk | None  # the first that is not known to be applied; None: all are
+    chunk: EntryChunk | None  # the next chunk to be applied; None when all are applied
     remaining_chunks: Iterator[EntryChunk]
     has_begun: bool = False
 
@@ -59,7 +59,11 @@ class ChunkedWrites:
         write: Callable[[PendingRequest], None],
         deadline_s: Callable[[int], float],
     ) -> None:
-        """``write`` proposes short commands, or raises RaftError. Both are ``RequestTracker``'s."""
+        """``write`` proposes short commands, or raises RaftError.
+
+        ``deadline_s`` returns the deadline for a write of a given size. Both are methods of
+        ``RequestTracker``.
+        """
         self._config = config
         self._rng = rng
         self._write = write
@@ -69,7 +73,7 @@ class ChunkedWrites:
         self._is_chunk_done = False  # set without the lock
         # Failed writes whose chunks are still buffered. Ids are added without the lock.
         self._failed_ids: deque[int] = deque()
-        self._idle_ticks: dict[tuple[int, int], int] = {}  # by a write's id and its progress
+        self._idle_ticks: dict[tuple[int, int], int] = {}  # by (write id, bytes received so far)
 
     def add(self, pending: PendingRequest) -> None:
         """Start a chunked write. Raises RaftError: then nothing was proposed."""
@@ -80,7 +84,8 @@ class ChunkedWrites:
         its_chunks, rest = chunks.split_commands(
             write_id, pending.commands, config.chunk_threshold_bytes, config.chunk_bytes
         )
-        pending.ack_before_apply = False  # its chunks may be dropped
+        # The write can't be acknowledged early, because its chunks may still be dropped.
+        pending.ack_before_apply = False
         if pending.preserve_order:
             pending.commands, pending.on_done = (
                 [*its_chunks, *rest],
@@ -90,7 +95,8 @@ class ChunkedWrites:
             return
         write = _ChunkedWrite(write_id, pending, size_bytes, next(its_chunks), its_chunks)
         pending.on_done = partial(self._on_write_done, write, pending.on_done)
-        pending.commands, pending.needs_timestamp = rest, True  # it will be later by then
+        # The commands' timestamps will be stale when the last chunk is applied, so set them again.
+        pending.commands, pending.needs_timestamp = rest, True
         self.waiting.append(write)
 
     def advance(self) -> Sequence[PendingRequest]:
@@ -102,11 +108,13 @@ class ChunkedWrites:
                 if sent is not None:
                     _on_chunk_result(write, sent)
                 self._propose(write)
-            except OutcomeUnknownError:  # of a chunk, which changes nothing
+            # Only a chunk's outcome is unknown. The write itself was definitely not executed.
+            except OutcomeUnknownError:
                 error = BusyError("no majority has accepted this long write; try again")
                 failed += with_error(self.take_all(), error)
             except (NoLeaderError, NotLeaderError) as error:
-                failed += with_error(self.take_all(), error)  # the others have waited as long
+                # Fail the queued writes too, because they have waited for a leader just as long.
+                failed += with_error(self.take_all(), error)
             except RaftError as error:
                 failed += with_error([self.waiting.popleft().pending], error)
         return failed
@@ -142,7 +150,8 @@ class ChunkedWrites:
         on_done: Callable[[PendingRequest], None],
         pending: PendingRequest,
     ) -> None:
-        pending.on_done = on_done  # or a reference cycle with ``write`` would keep its commands
+        # Break the reference cycle through ``write``, which would keep the long commands in memory.
+        pending.on_done = on_done
         if write.has_begun and pending.error is not None:
             self._failed_ids.append(write.write_id)
         _finish_write(on_done, pending)
@@ -157,7 +166,11 @@ class ChunkedWrites:
     def abort_markers_for_stalled(
         self, progress: Mapping[int, int], ticks: int
     ) -> Sequence[EntryChunk]:
-        """Count ``ticks`` against each write's ``progress``; return drop markers for stalled ones."""
+        """Return a drop marker for each incomplete write that has made no progress for too long.
+
+        ``progress`` maps write ids to the bytes received. ``ticks`` have passed since the last
+        call.
+        """
         idle = {each: self._idle_ticks.get(each, 0) + ticks for each in progress.items()}
         ticks_max = self._config.stalled_ticks_max
         self._idle_ticks = {each: count for each, count in idle.items() if count < ticks_max}
@@ -184,6 +197,6 @@ def _finish_write(on_done: Callable[[PendingRequest], None], pending: PendingReq
     ]
     if lacks_chunks and pending.error is None:
         text = "a long command was given up before it was whole"
-        # The write's other commands are done.
+        # If there are results, some of the write's other commands were executed.
         pending.error = OutcomeUnknownError(text) if pending.results else BusyError(text)
     on_done(pending)

@@ -1,11 +1,11 @@
-"""Tells the leader that somebody on this follower waits for commits, whoever proposes them.
+"""Asks the leader to send all commits at once, because a client of this follower waits for them.
 
-A leader knows what a follower's own reads and writes wait for. Other commits reach the follower after a
-delay (``raft/core/replication_policy.py``), unless it *subscribes* to them.
+A leader knows which commits a follower's own reads and writes wait for. Other commits reach the
+follower after a delay (``raft/core/replication_policy.py``), unless it *subscribes* to them.
 
-Rule 1: a subscription expires after SUBSCRIPTION_TICKS, so nobody has to end it. It is
-renewed three times in that period, which also makes up for a lost message.
-Rule 2: a new leader, or one behind a new connection, is told at once.
+Rule 1: a subscription expires after SUBSCRIPTION_TICKS, so nobody has to end it. It is renewed
+three times in that period, which also makes up for a lost message.
+Rule 2: the subscription is sent again at once when the leader or the connection to it changes.
 Rule 3: nothing here matters for safety.
 
 No I/O: ``raft/requests/tracker.py`` sends the messages.
@@ -23,7 +23,7 @@ RENEWAL_TICKS: Final = SUBSCRIPTION_TICKS // 3
 
 
 class CommitSubscriber:
-    """The follower's side of a subscription. Only ``expect_commits`` needs no lock."""
+    """A follower's subscription to commits. All methods but ``expect_commits`` need the lock."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
@@ -32,13 +32,15 @@ class CommitSubscriber:
         self._due_ticks = 0  # when the leader has to be told again
 
     def expect_commits(self) -> bool:
-        """Record that somebody waits here now. True if ``next_message`` may have one."""
+        """Record that a client waits for commits. Return True if a message to the leader may be
+        due.
+        """
         self._wanted_until_ticks = self._now_ticks + RENEWAL_TICKS
         return self._due_ticks <= self._now_ticks and not self._core.is_serving_leader
 
     @property
     def is_wanted(self) -> bool:
-        """Whether somebody has lately waited here for commits."""
+        """Whether a client of this node has recently waited for commits."""
         return self._now_ticks < self._wanted_until_ticks
 
     def tick(self, ticks: int) -> None:
@@ -46,7 +48,7 @@ class CommitSubscriber:
         self._now_ticks += ticks
 
     def resync(self) -> None:
-        """Forget that the leader was told, because it or the connection to it is new."""
+        """Make the subscription due again, because the leader or the connection to it is new."""
         self._due_ticks = 0
 
     def next_message(self) -> CommitSubscription | None:

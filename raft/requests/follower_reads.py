@@ -6,23 +6,24 @@ request serves all reads that arrived before it was sent, so read throughput gro
 
 Rule 1: a reply counts only for reads that arrived before its request was sent. A read that arrives
 while a request is in flight waits for the next one.
-Rule 2: the leader takes its commit index after the request has arrived, and makes sure that no
-other leader was elected before the request was sent: by a round, or by its lease, as for its own
-reads (``raft/requests/read_index.py``). It needs neither if it and the requesting follower are a
-majority, as among three voters. The request shows that the follower was in the leader's term when
-it sent it, and the leader still is. A leader of a later term would have needed the vote of one of
-them.
-Rule 3: the read must happen in the term of the request. In a later term, the state may hold writes
-that the old leader does not know, and with a lease that one may still serve reads.
+Rule 2: the leader takes its commit index after the request has arrived. It must also make sure that
+no other leader was elected before the request was sent. It does so with a heartbeat round or its
+lease, as for its own reads (``raft/requests/read_index.py``). It needs neither if it and the
+requesting follower are a majority, as among three voters: the follower was in the leader's term
+when it sent the request, the leader still is, and a newer leader would have needed the vote of one
+of them.
+Rule 3: the read must happen in the term of the request. In a later term, the follower's state may
+hold writes that the old leader lacks, and the old leader may still serve reads under its lease.
 Rule 4: messages may be lost, so an unanswered request is resent. Its number is never reused, not
 even after a restart.
 
 **Time.** The reply also carries the leader's time, which decides what has expired. But the leader
-may die, and the next one's clock may be behind. So something is reported as expired only if it has
-expired by a timestamp in the log, which binds every later leader. A reader that finds an expiry
-between the two retries with ``needs_timestamp``: the leader then logs a timestamp first.
+may die, and the next leader's clock may be behind. So data is reported as expired only if a
+timestamp in the log proves it, because that binds every later leader. If data has expired by the
+leader's time but not by the log's, the reader retries with ``needs_timestamp``. The leader then
+logs a timestamp first.
 
-No I/O: ``raft/driver/driver.py`` sends the requests.
+No I/O: ``raft/requests/tracker.py`` sends the requests.
 """
 
 from __future__ import annotations
@@ -40,11 +41,14 @@ class ReadIndexClient:
     """Batches a follower's pending reads into ReadIndex requests to the leader."""
 
     def __init__(self, core: RaftCore, last_number: int) -> None:
-        """``last_number`` is random, so that no answer to an earlier run of this server fits."""
+        """Number the requests from ``last_number`` + 1.
+
+        The number must be random, so that a reply meant for an earlier process matches no request.
+        """
         self._core = core
         self._number = last_number
         self._request: ReadIndexRequest | None = None  # in flight
-        self._silent_ticks = 0  # since it was sent
+        self._silent_ticks = 0  # ticks since the request was last sent
         self._is_request_due = self._needs_timestamp = False  # for the next request
 
     def register_read(self, *, needs_timestamp: bool = False) -> int:
@@ -61,11 +65,13 @@ class ReadIndexClient:
         """The request to send or resend now, if any. The caller sends it at once."""
         core = self._core
         if self._request is None:
-            # The term has to be on disk: the leader counts on it that this server has reached it.
+            # The term must be on disk first. The leader takes the request as proof that this server
+            # is in its term, and that must hold after a crash.
             if not (self._is_request_due and core.is_term_durable):
                 return None
             leader_id = core.serving_id
-            if leader_id is None or leader_id == core.member_id:  # which may not answer yet
+            # There is nobody to ask: no leader is known, or this node leads and can't serve yet.
+            if leader_id is None or leader_id == core.member_id:
                 return None
             self._number += 1
             self._request = ReadIndexRequest(

@@ -5,17 +5,17 @@ that identifies their origin. The follower applies all entries, so it finds its 
 their results (``raft/requests/pending_writes.py``).
 
 Messages may be lost, delayed or duplicated, and nothing may be executed twice. So batches are
-numbered from 1 in each term, and the leader accepts each number once, in order. If something may
-have been lost, the follower starts a new *stream*: it asks for the last number accepted. From then
-on the leader accepts nothing from an older stream. So what it has not accepted by then it never
-will, and the follower may renumber that, forward it to the next leader, or fail it.
+numbered from 1 in each term, and the leader accepts each number once, in order. If a batch may have
+been lost, the follower *resyncs*: it starts a new *stream*, and asks for the last number accepted.
+From then on the leader accepts nothing from an older stream. So a batch that was not accepted by
+then never will be, and the follower may renumber it, forward it to the next leader, or fail it.
 
 Rule 1: a proposal names the term of its leader, and only that leader accepts it.
-Rule 2: numbers belong to a process. After a restart it has forgotten what it forwarded, and does
-not recognize its earlier marks.
+Rule 2: batch numbers belong to one process, identified by its boot id. After a restart, a node has
+forgotten what it forwarded, and does not recognize its earlier marks.
 Rule 3: after rejecting a batch the leader accepts no later one, so a caller's writes stay in order.
 
-No I/O: ``raft/driver/driver.py`` sends what these classes return.
+No I/O: ``raft/requests/tracker.py`` sends what these classes return.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raft.core.ready import Role
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import ForwardedBatch, PendingWrites
 
-# After this long without news of a batch, the follower starts a new stream.
+# If the forwarded batches are not resolved this long after the last was sent, the follower resyncs.
 RESYNC_TICKS: Final = 50
 # Batches in flight at a time, enough for a distant leader. Further writes accumulate.
 INFLIGHT_BATCHES_MAX: Final = 32
@@ -41,26 +41,26 @@ INFLIGHT_BATCHES_MAX: Final = 32
 class ForwardingState(Enum):
     """The state of the forwarding stream, which determines what may be sent to the leader."""
 
-    OPEN = auto()  # batches
-    REFUSED = auto()  # nothing until the next tick: the last batch was rejected
-    RESYNC_DUE = auto()  # a request for the last accepted number, which starts a new stream
-    RESYNCING = auto()  # nothing until it has answered
+    OPEN = auto()  # batches may be sent
+    REFUSED = auto()  # a batch was rejected: send nothing until the next tick
+    RESYNC_DUE = auto()  # send a request for the last accepted number, to start a new stream
+    RESYNCING = auto()  # send nothing until the leader has answered that request
 
 
 class Forwarder:
     """The follower's side: forwards this node's writes to the leader."""
 
     def __init__(self, core: RaftCore, writes: PendingWrites, boot: int) -> None:
-        """``boot`` is a random number of this process."""
+        """``boot`` is a random number that identifies this process."""
         self._core = core
         self._writes = writes
         self._boot = boot
-        self._term = 0  # of the leader that the numbers are for
-        self._number = 0  # of the last batch
+        self._term = 0  # the term in which the batches are numbered
+        self._number = 0  # the number of the last batch
         self._stream = 0
         self._state = ForwardingState.OPEN
-        self._has_no_space = False  # why the leader rejected the last one
-        self._silent_ticks = 0  # without news of a batch, or of the resync
+        self._has_no_space = False  # whether the leader rejected the last batch for disk space
+        self._silent_ticks = 0  # ticks since the last batch was sent or a resync began
 
     @property
     def is_open(self) -> bool:
@@ -86,7 +86,7 @@ class Forwarder:
 
     @property
     def has_work(self) -> bool:
-        """Whether writes wait, or a new term or connection calls for ``next_messages``."""
+        """Whether ``next_messages`` should be called: writes are queued, or a resync is needed."""
         is_in_sync = self._term == self._core.term and self._state is ForwardingState.OPEN
         return bool(self._writes.queued) or not is_in_sync
 
@@ -149,7 +149,7 @@ class ProposalReceiver:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._term = 0
-        # By the follower's boot id: its stream, and the last number accepted.
+        # For each follower's boot id: its current stream, and the last batch number accepted.
         self._accepted: dict[int, tuple[int, int]] = {}
 
     def receive(
@@ -157,7 +157,7 @@ class ProposalReceiver:
     ) -> ProposalReply | None:
         """Propose ``proposal`` if it is next in its stream. Returns the reply to send, if any.
 
-        ``propose(mark, commands)`` raises RaftError if that can't be done now.
+        ``propose(mark, commands)`` appends them to the log, or raises RaftError if it can't now.
         """
         if self._core.role is not Role.LEADER or proposal.term != self._core.term:
             return None

@@ -58,29 +58,32 @@ class PendingRequest:
         needs_timestamp: bool = False,
         admitted_index: int = 0,
     ) -> None:
-        """A read has no ``commands``."""
+        """Create a write of ``commands``, or a read if there are none."""
         self.term = term
         self.deadline_s = deadline_s
         self.on_done = on_done
-        self.commands = commands  # one for each entry: chunks replace long ones
-        # Whether another node may lead, or take over meanwhile. Else this is for one leadership.
+        # One command for each log entry. Long commands are replaced by their chunk entries.
+        self.commands = commands
+        # If True, the request may go to another leader and survives a leader change. If False, it
+        # fails unless this node leads throughout.
         self.forward_to_leader = forward_to_leader
         # A write has no timestamp yet, or a read needs the leader to log one first.
         self.needs_timestamp = needs_timestamp
-        self.admitted_index = admitted_index  # of a write: see ``RaftNode.reject_older_than``
-        # A write's first unapplied and last log index. A read has next_index 0, and last_index is
-        # the lowest index that it must see.
+        self.admitted_index = admitted_index  # for a write: see ``RaftNode.reject_older_than``
+        # For a write: the log indexes of its first unapplied entry and of its last entry. For a
+        # read: next_index is 0, and last_index must be applied before the read is answered.
         self.next_index = self.last_index = 0
-        # The heartbeat round, or on a follower the ReadIndex request, that a read waits for. 0:
-        # none.
+        # The heartbeat round that a read waits for, or on a follower the number of the ReadIndex
+        # request. It is 0 if the read waits for neither.
         self.read_round = 0
-        # For a read on a follower: what time it is, as the leader said. None: this node leads, and
-        # its own clock is right.
+        # For a read on a follower: the cluster time from the leader's reply. None on the leader,
+        # which uses its own clock.
         self.cluster_ms: int | None = None
-        # Of a write: see ``RaftNode.propose_later``.
+        # These options of a write are explained in ``RaftNode.propose_later``.
         self.ack_before_apply = self.preserve_order = False
         self.only_in_term = 0
-        self.was_held = False  # a write had to wait for a leader: its caller may be gone
+        # True if the write had to wait for a leader. Its caller may have given up by now.
+        self.was_held = False
         self.results: list[Any] = []
         self.error: RaftError | None = None
 
@@ -90,7 +93,7 @@ class PendingRequest:
         return sum(map(len, self.commands))
 
     def finish(self) -> None:
-        """Complete the request: continues in ``on_done``."""
+        """Complete the request by calling its ``on_done`` callback."""
         self.on_done(self)
 
 
@@ -113,7 +116,9 @@ def wait_for(begin: Callable[[Callable[[PendingRequest], None]], None]) -> Pendi
         try:
             raise pending.error
         finally:
-            del pending  # or a reference cycle through the traceback would keep its commands
+            # Break the reference cycle through the traceback, which would keep the commands in
+            # memory.
+            del pending
     return pending
 
 

@@ -7,15 +7,16 @@ gets the result from this node's own state.
 A leader change leaves forwarded and appended writes in doubt: the next leader may have them or not.
 The first entry of the next term decides.
 
-Rule 1: terms never decrease along the log. So when the first entry of a later term is applied,
-whatever was given to an earlier leader and has not appeared never will. It is definitely not
-executed, and may go to the next leader.
-Rule 2: nothing less decides. A new leader's heartbeat does not: its log may still hold the write.
-Nor does truncation of this node's log: another node may have the entry, and lead next.
-Rule 3: a snapshot hides what became of the writes among the entries that it replaces. Their outcome
-is unknown.
-Rule 4: a write that had to wait for a leader first returns to its caller (``fail_held_writes_for_retry``), who may
-be gone by now.
+Rule 1: terms never decrease along the log. So when the first entry of a later term is applied, a
+write that was given to an earlier leader and has not appeared in the log never will. It is
+definitely not executed, and may go to the next leader.
+Rule 2: no earlier event proves that a write is lost. A new leader's heartbeat does not, because that
+leader's log may still hold the write. Truncation of this node's log does not either, because
+another node may have the entry and become the next leader.
+Rule 3: a snapshot does not show which writes were among the entries that it replaces. The outcome
+of writes that it may cover is unknown.
+Rule 4: a write that had to wait for a leader is not proposed automatically, because its caller may
+have given up. It is returned to the caller for a retry (``fail_held_writes_for_retry``).
 
 Guarded by the node's lock. ``raft/requests/forwarding.py`` does the forwarding.
 """
@@ -32,7 +33,7 @@ from raft.core.errors import AskAgainError, OutcomeUnknownError, OutdatedError, 
 from raft.core.limits import APPEND_BYTES_MAX
 from raft.requests.pending import PendingRequest, with_error
 
-# Why the outcome of a write is unknown (rule 3).
+# The error text for a write whose entries a snapshot may have replaced (rule 3).
 HIDDEN_BY_SNAPSHOT: Final = "a snapshot replaced the log here; the write may have been applied"
 
 
@@ -102,8 +103,9 @@ class PendingWrites:
         """Record that the write's unapplied commands are in the log from ``index`` on, in ``term``."""
         pending.next_index, pending.last_index = index, index + len(pending.commands) - 1
         pending.term = term
-        # Usually it goes last. But this node may have led, and appended its own writes, before it
-        # learned what an earlier leader had done with the others.
+        # Keep the list ordered by term. The write usually goes last. But this node may have become
+        # leader and appended writes before it learned where an earlier leader put its forwarded
+        # ones.
         position = len(self._appended)
         while position and self._appended[position - 1].term > term:
             position -= 1
@@ -112,7 +114,9 @@ class PendingWrites:
     def record_forwarded(self, batch: ForwardedBatch) -> None:
         """Record that ``batch`` is in flight to a leader."""
         for pending in batch.writes:
-            pending.ack_before_apply = False  # this node's disk says nothing about it any more
+            # A forwarded write can't be acknowledged early, because this node's disk does not prove
+            # that the leader has it.
+            pending.ack_before_apply = False
         self._forwarded.append(batch)
 
     def requeue_unaccepted(self, term: int, accepted: int) -> None:
@@ -129,7 +133,10 @@ class PendingWrites:
     def on_applied(
         self, entries: Sequence[Entry], results: Sequence[object], boot: bytes
     ) -> list[PendingRequest]:
-        """Match applied entries to writes; return the completed ones. ``boot`` prefixes our marks."""
+        """Match applied entries to this node's writes, and return the writes that are complete.
+
+        ``boot`` is this process's boot id. The MARK entries of its forwarded batches begin with it.
+        """
         done: list[PendingRequest] = []
         placed = self._appended
         for entry, result in zip(entries, results, strict=True):
@@ -151,7 +158,7 @@ class PendingWrites:
         lost: list[PendingRequest] = []
         while self._appended and self._appended[0].term < term:
             lost.append(self._appended.popleft())
-            # The first of its entries may have come, and the others not.
+            # The write's first entries may have been applied. Requeue only the remaining commands.
             count = lost[-1].last_index - lost[-1].next_index + 1
             lost[-1].commands = lost[-1].commands[-count:]
         while self._forwarded and self._forwarded[0].term < term:
@@ -161,14 +168,14 @@ class PendingWrites:
     def _on_own_origin_entry(self, mark: Entry, number: int) -> None:
         """Record the log indexes of the forwarded batch that follows ``mark``."""
         if not self._forwarded or self._forwarded[0][:2] != (mark.term, number):
-            return  # its callers have been told that the outcome is unknown
+            return  # the batch has already failed with OutcomeUnknownError
         index = mark.index + 1
         for pending in self._forwarded.popleft().writes:
             self.record_appended(pending, index, mark.term)
             index = pending.last_index + 1
 
     def on_snapshot(self, index: int, term: int) -> list[PendingRequest]:
-        """Fail the writes that a snapshot up to ``index`` may cover (rule 3)."""
+        """Fail the writes that a snapshot up to ``index`` may cover, as their outcome is unknown."""
         done = [pending for pending in self._appended if pending.next_index <= index]
         self._appended = deque(pending for pending in self._appended if pending.next_index > index)
         while self._forwarded and self._forwarded[0].term <= term:
@@ -182,7 +189,8 @@ class PendingWrites:
         """Complete the ``ack_before_apply`` writes that are now on this node's disk."""
         done = [p for p in self._appended if p.ack_before_apply and p.last_index <= stable_index]
         for pending in done:
-            pending.results.clear()  # some entries may be applied, and nobody waits for the others
+            # Only some of the entries may be applied so far. Return no results instead of a part.
+            pending.results.clear()
         if done:
             self._appended = deque(
                 p for p in self._appended if not p.ack_before_apply or p.last_index > stable_index
@@ -192,7 +200,10 @@ class PendingWrites:
     def fail_timed_out(
         self, now_s: float, error: RaftError, unsent_error: RaftError
     ) -> list[PendingRequest]:
-        """Fail the writes past their deadline; with ``unsent_error`` if no leader has them."""
+        """Fail the writes that are past their deadline, and return them.
+
+        Writes that a leader may have get ``error``. Writes still in the queue get ``unsent_error``.
+        """
         late: list[PendingRequest] = []
         while self._appended and self._appended[0].deadline_s <= now_s:
             late.append(self._appended.popleft())
@@ -210,8 +221,9 @@ class PendingWrites:
     def fail_held_writes_for_retry(self) -> list[PendingRequest]:
         """Fail the writes that waited for a leader with AskAgainError, so that live callers retry.
 
-        A client that timed out may have sent the same request to another node, so this one must not
-        be executed now. (If its first commands were executed, the rest must be, too.)
+        A client that timed out may have sent the same request to another node, so the waiting copy
+        must not be executed now. A write whose first commands were already executed stays queued,
+        because the rest must be executed too.
         """
         recalled = [p for p in self.queued if p.was_held and not p.results]
         if not recalled:
@@ -233,15 +245,18 @@ class PendingWrites:
         return _with_definite_error(outdated, OutdatedError("the state has changed; try again"))
 
     def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
-        """Fail the queued writes whose ``only_in_term`` is not the term that this node leads (0: none)."""
+        """Fail the queued writes whose ``only_in_term`` is set and differs from ``led_term``.
+
+        ``led_term`` is the term that this node leads, or 0 if it does not lead.
+        """
         others = [pending for pending in self.queued if pending.only_in_term not in (0, led_term)]
         self._remove(others)
         return _with_definite_error(others, AskAgainError()) if others else []
 
     def on_step_down(self, committed_index: int, error: RaftError) -> list[PendingRequest]:
-        """Fail the uncommitted writes that were only for this node's leadership.
+        """Fail the uncommitted writes that may not be forwarded to another leader.
 
-        Committed entries only have to be applied, whoever leads.
+        Committed writes stay pending. They only have to be applied, which needs no leadership.
         """
         failed = [
             p for p in self._appended if not p.forward_to_leader and p.last_index > committed_index

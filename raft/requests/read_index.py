@@ -6,18 +6,16 @@ ways out.
 
 **Read rounds**, the default. The leader notes its commit index as the *read index*, and begins a
 round of heartbeats. If a majority answers it, no other leader was elected before the round began.
-So
-the read is right once the state machine has applied the read index. Reads that arrive during a
-round
-share the next one.
+So the read may proceed once the state machine has applied the read index. Reads that arrive during
+a round share the next one.
 
 **The lease** (``Lease``), if clocks can be trusted to run at nearly the same rate. A follower that
-answered a heartbeat votes for nobody for an election timeout. So a round that a majority has
-answered keeps other leaders away until then, and the leader can answer reads at once.
+answered a heartbeat votes for nobody for an election timeout. So after a round that a majority has
+answered, no other leader can be elected for that long, and the leader can answer reads at once.
 
 A follower requests the read index from the leader (``raft/requests/follower_reads.py``). All reads
-wait in one list, ``PendingReads``. Rounds and ReadIndex requests know only their own numbers, not
-the reads.
+wait in one list, ``PendingReads``. Each read stores the number of the round or ReadIndex request
+that it waits for.
 
 No I/O. The lease gets its clock as a parameter.
 """
@@ -32,13 +30,13 @@ from raft.requests.pending import PendingRequest
 
 
 class PendingReads:
-    """All reads in flight. Each is removed once, to complete. Guarded by the node's lock."""
+    """All reads that wait to be answered. Guarded by the node's lock."""
 
     def __init__(self) -> None:
         self.waiting: list[PendingRequest] = []
-        # The arguments of the last ``take_ready``, for which nothing more is ready. A new
-        # read_round does not change that: on a leader it is yet to begin, and a follower has no
-        # confirmed round.
+        # The arguments of the last ``take_ready``. Calling it again with the same ones would find
+        # nothing, so the scan is skipped. Adding a read with a ``read_round`` does not change that:
+        # on a leader its round is not confirmed yet, and on a follower no round is ever confirmed.
         self._last_checked: tuple[int, int] | None = None
 
     def add(self, reader: PendingRequest) -> None:
@@ -71,16 +69,17 @@ class PendingReads:
 class Lease:
     """The time for which this leader may answer reads without a round (thesis 6.4.1).
 
-    It runs from the begin of a round that a majority has answered, not from the answers.
+    The lease runs from the start of a heartbeat round that a majority has answered, not from the
+    arrival of the answers.
 
-    After the death of a leader its followers elect another one at once, without waiting for the
-    timeout. So the old lease may still run. A new leader therefore answers nothing until it must
-    have run out.
+    When a leader seems dead, its followers elect another one without waiting for the timeout. The
+    old lease may then still be valid. So a new leader answers nothing for one election timeout.
 
-    The driver calls this with its lock held. If leases are not enabled, none is ever valid.
+    The driver calls this class with its lock held. If leases are disabled, no lease is ever valid.
     """
 
-    # A share of the minimum election timeout. The rest is for clocks that run at different rates.
+    # The lease lasts this share of the minimum election timeout. The rest is a margin for clocks
+    # that run at different rates.
     FRACTION = 0.8
 
     def __init__(
@@ -89,8 +88,8 @@ class Lease:
         self.is_enabled = enabled
         self._election_timeout_min_s = election_timeout_min_s
         self._clock = clock
-        self._noted_round = 0  # the newest that was added to _started
-        self._started: deque[tuple[int, float]] = deque()  # unconfirmed: round, its begin
+        self._noted_round = 0  # the newest round that was added to _started
+        self._started: deque[tuple[int, float]] = deque()  # (round, start time), if unconfirmed
         self._valid_until_s = 0.0
         self._wait_until_s = 0.0
 
@@ -103,7 +102,11 @@ class Lease:
             self._wait_until_s = self._clock() + self._election_timeout_min_s
 
     def update(self, leadership: Leadership) -> None:
-        """Record a new round before its messages are sent, and extend the lease by confirmed ones."""
+        """Record the start time of a new heartbeat round, and extend the lease for confirmed
+        rounds.
+
+        Call this before the new round's messages are sent.
+        """
         if not self.is_enabled or not leadership.term:
             self._valid_until_s = 0.0
             return
@@ -120,7 +123,7 @@ class Lease:
         return self.is_enabled and self._clock() < self._valid_until_s
 
     def must_wait(self) -> bool:
-        """Whether the last leader's lease may still run."""
+        """Whether the previous leader's lease may still be valid."""
         return self.is_enabled and self._clock() < self._wait_until_s
 
     def just_ended(self) -> bool:

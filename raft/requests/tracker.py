@@ -4,7 +4,7 @@
 This module routes them: into this leader's log, to a remote leader, or to a heartbeat round. It
 also accepts the proposals that followers forward to this leader.
 
-A request with ``forward_to_leader`` survives a leader change. Its read restarts, and its write goes
+A request with ``forward_to_leader`` survives a leader change: a read restarts, and a write can go
 to the next leader if it was definitely not executed. Other requests fail.
 
 Call it with the node's lock held.
@@ -52,10 +52,11 @@ from raft.storage.disk_health import DiskHealth
 from raft.transport.links import PeerLinks
 from raft.util.clock import Clock
 
-# To apply this many entries takes 0.2 s if each is one small command, and seconds if they are batches.
+# A node counts as far behind with this many committed entries still to apply. Applying them takes
+# 0.2 s if each is one small command, and seconds if they are batches.
 APPLY_LAG_MAX: Final = 20_000
 FORWARDING_LAG_TICKS_MAX: Final = 30
-# Large values may travel as slowly as this, to the leader and back.
+# A request's deadline grows with its size, assuming this rate for the trip to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
 # The read_round of a read that this leader could not start yet. No round has this number.
 _NOT_BEGUN: Final = sys.maxsize
@@ -88,7 +89,10 @@ class RequestTracker:
         wake: Callable[[], None],
         clock: Clock,
     ) -> None:
-        """Completions are queued in ``callbacks``; raft-loop runs them, unlocked, after ``wake``."""
+        """Completed requests are queued in ``callbacks``, and ``wake`` wakes raft-loop.
+
+        That thread then runs the callbacks without the lock.
+        """
         self._config = config
         self._core = core
         self._machine = machine
@@ -103,7 +107,7 @@ class RequestTracker:
         self._clock = clock
         self._is_closed = False
         self._has_had_requests = False  # since ``take_has_requests``
-        self._leaderless_since_s: float | None = clock.now_s()  # None: a leader is known
+        self._leaderless_since_s: float | None = clock.now_s()  # None while a leader is known
         self.reads = PendingReads()
         rng = random.Random(boot_id)
         self.read_index_client = ReadIndexClient(core, rng.getrandbits(62))
@@ -112,19 +116,20 @@ class RequestTracker:
             core.config, rng, self._write_unchunked, self.deadline_s
         )
         self.min_admitted_index = 0  # see ``RaftNode.reject_older_than``
-        self._refusing_index = 0  # up to here the log may have commands that refuse later ones
-        # Writes that are applied, but may not be acknowledged yet.
+        # The last index that may hold a command which causes later commands to be refused.
+        self._refusing_index = 0
+        # Applied writes that can't be acknowledged until the previous leader's lease has expired.
         self._held_for_lease: list[PendingRequest] = []
         self.forwarder = Forwarder(core, self.writes, int(boot_id, 16))
-        self._boot = bytes.fromhex(boot_id)  # begins the marks of this node's writes
+        self._boot = bytes.fromhex(boot_id)  # the prefix of this node's MARK entries
         self._proposal_receiver = ProposalReceiver(core)
-        self.proposals: deque[Proposal] = deque()  # that followers have sent
-        self.forwarded_bytes = 0  # of all commands accepted from followers
+        self.proposals: deque[Proposal] = deque()  # forwarded by followers, not yet appended
+        self.forwarded_bytes = 0  # the total size of the commands accepted from followers
         # While this returns true, the application is holding back queued and forwarded writes.
         self.should_hold_writes: Callable[[], bool] = lambda: False
         self.commit_subscriber = CommitSubscriber(core)
-        # The disk space available to writes: here, and as the leader reported. Any thread may read
-        # these.
+        # The disk space available to writes, as this node computes it and as the leader reported
+        # it. Any thread may read these fields.
         self.disk_space = self.leader_disk_space = DiskSpace.PLENTY
 
     @property
@@ -143,7 +148,7 @@ class RequestTracker:
         return self._has_had_requests or not self.is_empty
 
     def take_has_requests(self) -> bool:
-        """Return ``has_requests``, and forget the requests that have ended."""
+        """Return ``has_requests``, and start a new period of observation."""
         has_requests, self._has_had_requests = self.has_requests, False
         return has_requests
 
@@ -168,10 +173,11 @@ class RequestTracker:
             self._leaderless_since_s = self._clock.now_s()
         self.leader_disk_space = DiskSpace.PLENTY
         self.commit_subscriber.resync()
-        # Other leaders may have appended commands that refuse later ones.
+        # Other leaders may have appended commands that cause later ones to be refused.
         self._refusing_index = self._core.log.last_index
         if has_stepped_down:
-            # Not the present commit index: that may be the next leader's, over other entries.
+            # Use the commit index from when this node stepped down. The current one may come from
+            # the next leader, and cover entries that replaced ours.
             lost = OutcomeUnknownError("this node lost the leadership")
             self._finish_failed(self.writes.on_step_down(self._core.led_commit_index, lost))
         for pending in self._chunked_writes.take_all():
@@ -180,12 +186,12 @@ class RequestTracker:
                 self.writes.add(pending)
             else:
                 self._finish_failed(with_error([pending], self._core.not_leader_error()))
-        # Reads for one leadership fail, the others restart.
+        # Reads with ``forward_to_leader`` restart under the new leader. The others fail.
         self.read_index_client.clear()
         self._restart_reads(self.reads.take())
 
     def on_new_leader_link(self) -> None:
-        """Repeat what may have been lost with the last connection to the leader."""
+        """Resend the forwarded writes and the commit subscription after a reconnect to the leader."""
         self.forwarder.resync()
         self.commit_subscriber.resync()
 
@@ -199,26 +205,27 @@ class RequestTracker:
         leads = self._core.role is Role.LEADER
         begun = self._machine.parts.progress() if leads else {}
         if drops := self._chunked_writes.abort_markers_for_stalled(begun, ticks):
-            with suppress(RaftError):  # they come due again
+            with suppress(RaftError):  # if the proposal fails, the drops become due again later
                 self._core.propose(drops)
         text = "no majority has confirmed it in time"
-        # A follower that does not get so far in time sends its readers to the leader.
+        # On a follower, a request that times out gets an error that redirects it to the leader.
         error = NoLeaderError(text) if leads else self._core.not_leader_error()
         self._finish_failed(
             with_error(self.reads.take(lambda reader: reader.deadline_s <= now_s), error)
         )
         self._finish_failed(self.writes.fail_timed_out(now_s, OutcomeUnknownError(text), error))
         if self.is_refusing:
-            # Forwarded writes wait on: a definite error is no longer possible for them.
+            # Writes that were already forwarded keep waiting, because the leader may execute them.
             self._finish_failed(with_error(self.reads.take(), error))
             self._finish_failed(self.writes.reject_queued(error, math.inf))
 
     def finish(self, done: Sequence[PendingRequest]) -> None:
-        """Complete successful requests. Continues in each one's ``on_done`` on raft-loop."""
+        """Complete successful requests. Their ``on_done`` callbacks run later, on raft-loop."""
         core = self._core
         for pending in done:
-            # A read is answered from this node's state. If role, term or leader change, the node gives
-            # up all reads under the same lock, so nothing has changed since the read began.
+            # A read is answered from this node's state, so role and term must be the same as when
+            # it began. They are, because any such change fails or restarts all reads under the same
+            # lock.
             is_read = pending.next_index == 0
             assert not is_read or (core.role is Role.LEADER) == (pending.cluster_ms is None)
             assert not is_read or pending.term == core.term
@@ -227,7 +234,7 @@ class RequestTracker:
             self._wake()
 
     def _finish_failed(self, failed: Sequence[PendingRequest]) -> None:
-        """Complete requests whose ``error`` is set. Continues in their ``on_done`` on raft-loop."""
+        """Complete requests whose ``error`` is set. Their callbacks run later, on raft-loop."""
         if failed:
             self._callbacks.extend(pending.finish for pending in failed)
             self._wake()
@@ -257,7 +264,7 @@ class RequestTracker:
         """Raise NotLeaderError or NoLeaderError if this node can answer nobody, whoever leads."""
         if self._is_closed:
             raise NoLeaderError("the node is stopping")
-        # Its state does not follow the log.
+        # A halted node or a witness has no up-to-date state to answer from.
         if self._hash_check.halt_reason or self._applier.halt_reason or self._core.is_witness:
             raise self._core.not_leader_error()
         if self.is_refusing:
@@ -265,8 +272,9 @@ class RequestTracker:
 
     def deadline_s(self, size_bytes: int = 0) -> float:
         """The deadline for a request that starts now and writes ``size_bytes``."""
-        # A leader without a majority steps down long before this, and a forwardable request has
-        # time for an election. For the others, the deadline covers disks that hang.
+        # Two election timeouts leave a forwarded request time for an election. A leader without a
+        # majority steps down much sooner, so its own requests reach the deadline only if a disk
+        # hangs.
         now_s, timeout_s = self._clock.now_s(), 2 * self._config.election_timeout_max_s
         if self._leaderless_since_s is not None:
             # A request that arrives late in an outage need not wait as long as the first.
@@ -324,17 +332,19 @@ class RequestTracker:
     def _may_forward(self) -> bool:
         """Whether this follower's writes may leave for the leader now."""
         core = self._core
-        # A node that is far behind would answer late. Until it has caught up, its writes wait here.
-        # So do those of a node whose log may have stalled, which can then get a definite error.
+        # A node that is far behind in applying would answer late, so its writes stay queued until
+        # it has caught up. They also stay queued if its log may have stalled, because a write that
+        # was never forwarded can still fail with a definite error.
         is_behind = core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
         is_lagging = core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
         return core.is_term_durable and not (is_behind or is_lagging)
 
     def writable_leader(self) -> WritableLeader | None:
-        """The leader that a write would go to now, perhaps this node; None if it would have to wait.
+        """Return the leader that a write would go to now, or None if the write would have to wait.
 
-        This is for requests that the application sends there itself. They count as pending, so
-        call it periodically while they wait. Raises NotLeaderError or NoLeaderError if a write
+        The leader may be this node. This is for requests that the application sends to the leader
+        itself. Call it periodically while such requests wait, because each call counts as activity
+        that keeps the failure detector running. Raises NotLeaderError or NoLeaderError if a write
         would be refused.
         """
         core, self._has_had_requests = self._core, True
@@ -358,13 +368,14 @@ class RequestTracker:
             self._track_refusing_commands(commands)
 
     def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
-        """Whether nothing in the log or the state may refuse these commands if they come now."""
-        # In this order: when an entry counts as applied, the state has what it says.
+        """Whether neither the state nor an unapplied entry can cause ``commands`` to be refused."""
+        # Check the applied index before the state. Once an entry counts as applied, the state is
+        # sure to reflect it.
         is_applied = self._applier.applied_index >= self._refusing_index
         return is_applied and not any(map(self._machine.may_refuse, commands))
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
-        """Record whether ``commands``, just appended, may refuse later ones."""
+        """Record the log's end if ``commands``, just appended, may cause later ones to be refused."""
         if any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
 
@@ -377,14 +388,17 @@ class RequestTracker:
         )
 
     def broadcast_disk_space(self) -> None:
-        """Report the disk space available to writes to the followers, which have clients too."""
+        """Tell the followers the disk space available to writes, so they can refuse writes too."""
         me, term = self._core.member_id, self._core.term
         self._links.put(
             DiskSpaceReport(me, member_id, term, self.disk_space) for member_id in self._links
         )
 
     def _check_writable(self, commands: Sequence[bytes] = ()) -> None:
-        """Raise an error unless this leader may take writes now, or at least these."""
+        """Raise an error unless this leader may append ``commands`` now.
+
+        When the disk is full, only urgent commands are allowed.
+        """
         self.check_leading()
         if self.disk_space is DiskSpace.NONE and not (
             commands and all(map(self._is_urgent, commands))
@@ -426,7 +440,9 @@ class RequestTracker:
             return
         while self.writes.queued and self._propose_first():
             pass
-        # Followers answer their clients without waiting for this node to apply, and would outrun it.
+        # Hold forwarded writes back while this leader is behind in applying. Followers answer their
+        # clients without waiting for the leader to apply, so its backlog would otherwise keep
+        # growing.
         while self.proposals and not self._core.log.is_applying_behind:
             proposal = self.proposals.popleft()
             if reply := self._proposal_receiver.receive(
@@ -466,13 +482,14 @@ class RequestTracker:
     def on_applied(self, entries: Sequence[Entry], results: Sequence[object]) -> None:
         """Complete the writes and reads that were waiting for these entries."""
         if done := self.writes.on_applied(entries, results, self._boot):
-            # A leader whose lease still runs may answer reads that do not see them.
+            # A previous leader whose lease is still valid may answer reads that miss these writes.
+            # So they are acknowledged only after that lease has expired.
             self._held_for_lease += done
             self.complete_applied_writes()
         if self.reads.waiting:
             self.complete_ready_reads()
         if self.proposals:
-            self._wake()  # ``flush_writes`` may have held them back
+            self._wake()  # ``flush_writes`` may have held them until more was applied
 
     def complete_applied_writes(self) -> None:
         """Acknowledge the applied writes, unless an earlier leader's lease may still be valid."""
@@ -490,8 +507,8 @@ class RequestTracker:
     def read(self, reader: PendingRequest, *, asked_by: MemberId | None = None) -> None:
         """Start a read on this leader, for a client or for the follower ``asked_by``.
 
-        With ``needs_timestamp``, a timestamp is logged first. Raises NotLeaderError, NoLeaderError,
-        and in that case also BusyError or NoSpaceError.
+        With ``needs_timestamp``, a timestamp is logged first. Raises NotLeaderError or
+        NoLeaderError, and with ``needs_timestamp`` also BusyError or NoSpaceError.
         """
         self._has_had_requests = True
         self.check_leading()
@@ -499,13 +516,14 @@ class RequestTracker:
         reader.term = core.term  # it may have changed while the reader waited for the lock
         if reader.needs_timestamp:
             reader.last_index = self._propose_timestamp()
-        # With asynchronous replication, writes may be done that are not committed yet. A read has
-        # to see them all the same.
+        # With asynchronous replication, a write may be acknowledged before it is committed. A read
+        # must still see it, so it waits for the whole log.
         least = core.log.last_index if self._config.async_replication else core.read_index()
         reader.last_index = max(reader.last_index, least)
         if asked_by is not None:
             core.leadership.await_commit(asked_by, reader.last_index)
-        # A follower's request may be as good as a round: see raft/requests/follower_reads.py.
+        # No heartbeat round is needed if this leader and the asking follower are a majority. See
+        # rule 2 in raft/requests/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
