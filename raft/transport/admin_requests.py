@@ -18,8 +18,8 @@ from raft.transport.handshake import CONNECT_TIMEOUT_S, NO_CLUSTER, receive_admi
 from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.sockets import refuse_self_connection
 
-# Version 0.1.0 does not answer while it joins a cluster. Shorter than a joining node waits for its
-# reply.
+# A node of version 0.1.0 does not answer a handshake while it is joining a cluster. The probe must
+# give up before that node stops waiting for the reply to its own join request.
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 
 
@@ -46,8 +46,8 @@ def probe_address(
 ) -> Hello | Refused | None:
     """Find out which node listens at the peer address of ``member``.
 
-    The reply's ids and boot id identify it. None: the connection is accepted, but no reply comes in
-    time. Raises OSError or FrameError.
+    The ids and the boot id in the reply identify the node. Return None if the connection is
+    accepted but no reply comes in time. Raises OSError or FrameError.
     """
     with closing(_connect(auth, (member.host, member.peer_port))) as sock:
         try:

@@ -1,19 +1,20 @@
 """The event loop, on the thread ``raft-loop``: serves all sockets and does all quick work.
 
-One ``epoll`` waits for the sockets of all peers and clients, or ``raft/transport/poll.py`` where
-there is none. Each iteration has two phases:
+One ``epoll`` waits for the sockets of all peers and clients. Systems without ``epoll`` use
+``raft/transport/poll.py``. Each iteration has two phases:
 
-1. The callback of each ready socket runs, and that of each timer whose time has come (``call_at``).
-2. ``on_iteration`` does the work that this made due (``Driver.run_iteration`` in
-``raft/driver/driver.py``). That includes each ``Step`` that its part has scheduled.
+1. The callbacks of all ready sockets run, and then those of the timers that are due (``call_at``).
+2. ``on_iteration`` does the work that those callbacks have caused (``Driver.run_iteration`` in
+   ``raft/driver/driver.py``). That includes each ``Step`` that has been scheduled.
 
-Handing work between threads costs more than most work. So the loop does all that is quick. Another
-thread that changes the core, under its lock, calls ``wake``.
+Handing work to another thread costs more than most work itself, so the loop does everything that is
+quick. Any other thread that changes the core, under the node's lock, then calls ``wake``.
 
-Rule: nothing here blocks on a disk, a peer or a client. Slow work gets another thread. Sometimes
-that can't be known in advance: a short log entry may take seconds to apply. So the thread marks
-such sections (``enter_blocking``). If one lasts, ``replace_thread_if_blocked`` starts another thread,
-which takes over the loop. A step that holds the loop for SLOW_STEP_S is logged (``end_step``).
+Rule: nothing here blocks on a disk, a peer or a client. Slow work goes to another thread. But it
+can't always be known in advance what is slow: a short log entry may take seconds to apply. So the
+loop marks such sections (``enter_blocking``). If one of them takes too long,
+``replace_thread_if_blocked`` starts another thread, which takes over the loop. Any step that holds
+the loop for SLOW_STEP_S is logged (``end_step``).
 """
 
 from __future__ import annotations
@@ -38,26 +39,30 @@ from raft.util.libc import IS_LINUX, write_without_blocking
 
 log = logging.getLogger(__name__)
 
-EVENTS_MAX: Final = 256  # handled in one iteration, besides the peers' sockets
-WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
-SLEEP_S_MAX: Final = 86_400.0  # epoll takes no timeout of a month
+EVENTS_MAX: Final = 256  # the most events per iteration, not counting the peers' sockets
+WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # an eventfd accepts only 8-byte counters
+SLEEP_S_MAX: Final = 86_400.0  # epoll rejects timeouts as long as a month
 _is_due: Final = attrgetter("is_due")
 
 
 class Step:
-    """One part's work in an iteration. It runs only after the part has said that it has some.
+    """A task of one component that the event loop runs only when it has been scheduled.
 
-    Unlike a plain callback, it has a fixed place among ``EventLoop.steps``, and runs once however
-    often it was scheduled.
+    Unlike a plain callback, a step has a fixed position in ``EventLoop.steps``, and runs once
+    however often it was scheduled.
     """
 
     def __init__(self, loop: EventLoop, run: Callable[[], None]) -> None:
         self._loop, self.run = loop, run
         self.is_due = False
-        self.timer = loop.call_at(math.inf, self.schedule)  # for the part's earliest deadline
+        # The step's owner sets this timer to its earliest deadline, to schedule the step then.
+        self.timer = loop.call_at(math.inf, self.schedule)
 
     def schedule(self) -> None:
-        """Run the step in this iteration, or in the next if its place has passed. Any thread."""
+        """Run the step in this iteration, or in the next if its position has been passed.
+
+        Any thread may call this.
+        """
         if not self.is_due:
             self.is_due = True
             self._loop.wake()
@@ -69,17 +74,17 @@ class EventLoop:
     def __init__(self, on_fatal: Callable[[BaseException], None], clock: Clock) -> None:
         """``on_fatal`` gets any exception from a callback, just before it kills the thread."""
         self.clock = clock
-        # The second phase of an iteration. Returns the most seconds until the next one, or None to
-        # wait for an event.
+        # The second phase of an iteration. It returns the longest time in seconds until the next
+        # iteration, or None to wait for an event.
         self.on_iteration: Callable[[], float | None] = _nothing_due
-        self.steps: Sequence[Step] = ()  # the application's, in the order in which they run
+        self.steps: Sequence[Step] = ()  # the application's steps, in the order in which they run
         self._timers = Timers(self.wake)
         self._on_fatal = on_fatal
         self._wakeup_read_fd, self._wakeup_write_fd = open_wakeup_fds()
         self._epoll = select.epoll() if IS_LINUX else Poll(self._write_wakeup)
         self._epoll.register(self._wakeup_read_fd, READABLE)
-        # Held while callbacks are called, and to change them. So after ``unregister`` has returned, nobody
-        # reads that socket here.
+        # Held while socket callbacks run, and while they are added or removed. So once
+        # ``unregister`` has returned, the loop no longer reads that socket.
         self._dispatch_lock = threading.RLock()
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._peers: set[int] = set()
@@ -87,15 +92,15 @@ class EventLoop:
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
         self._is_sleeping = False
-        self._polled_s = math.inf  # when the present iteration began; infinite between two
-        self.iterations_s = 0.0  # the total time of the earlier ones; it never decreases
+        self._polled_s = math.inf  # when this iteration began; infinite while the loop waits
+        self.iterations_s = 0.0  # the total duration of finished iterations
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._wakeup_lock = threading.Lock()
         self._is_closing = self._is_closed = False
-        self._blocking_lock = threading.Lock()  # guards the next three
+        self._blocking_lock = threading.Lock()  # guards the next three fields
         self._blocking_since_s: float | None = None
         self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
-        self._ident: int | None = None  # of that thread, once it runs
+        self._ident: int | None = None  # the id of ``_thread``, once it runs
 
     # ---- Any thread ----------------------------------------------------------------------------
 
@@ -141,12 +146,14 @@ class EventLoop:
     ) -> None:
         """Call ``callback`` whenever this socket has something to read, until ``unregister``.
 
-        With HANGUP for ``events``, only when the other side stops sending. With ``is_peer``, it may
-        also be called when there is nothing to read.
+        With HANGUP for ``events``, call it only when the other side stops sending. With
+        ``is_peer``, the callback may also be called when there is nothing to read.
         """
         with self._dispatch_lock:
             if self._is_closed:
-                callback()  # as ``_release_loop_resources`` does
+                # The loop has ended. Run the callback once, as ``_release_loop_resources`` does, so
+                # that it can notice that its connection was shut down.
+                callback()
                 self.on_iteration()
                 return
             self._callbacks[fd] = callback
@@ -155,7 +162,10 @@ class EventLoop:
             self._epoll.register(fd, events)
 
     def unregister(self, fd: int) -> bool:
-        """Stop watching this socket; call it before closing. False if it was not registered."""
+        """Stop watching this socket. Return False if it was not registered.
+
+        Call this before closing the socket.
+        """
         with self._dispatch_lock:
             if self._callbacks.pop(fd, None) is None:
                 return False
@@ -187,11 +197,12 @@ class EventLoop:
                 return
             blocked, self._ident = self._thread, None
             self._is_due = True  # the blocked thread leaves the rest of its iteration undone
-            # Before its start: a thread that is not ``_thread`` ends after one iteration.
+            # Set ``_thread`` before starting the thread. A thread that is not ``_thread`` leaves
+            # the loop.
             self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
             try:
                 self._thread.start()
-            except RuntimeError:  # no thread is left
+            except RuntimeError:  # the process can't start more threads
                 self._thread, self._ident = blocked, blocked.ident
             else:
                 self._blocking_since_s = None
@@ -200,7 +211,8 @@ class EventLoop:
         """Stop after one more iteration, and wait for that."""
         self._is_closing = True
         self.wake()
-        with self._blocking_lock:  # or it might be one that is about to start
+        # Take the lock, so as not to get a replacement thread that has not been started yet.
+        with self._blocking_lock:
             thread = self._thread
         if thread.ident is not None and thread is not threading.current_thread():
             thread.join(timeout_s)
@@ -212,10 +224,12 @@ class EventLoop:
             if self._is_closed:
                 return
             for callback in [*self._callbacks.values()]:
-                callback()  # its connection may have been shut down without it noticing yet
+                # Let each callback notice that its connection has been shut down, and clean up.
+                callback()
             self.on_iteration()
             self._callbacks.clear()
-            # Only now: the calls above take locks under which other threads call ``wake``.
+            # Take the wakeup lock only after the calls above. They take locks under which other
+            # threads call ``wake``, so holding it earlier could deadlock.
             with self._wakeup_lock:
                 self._is_closed = True
                 for fd in {self._wakeup_read_fd, self._wakeup_write_fd}:
@@ -230,7 +244,9 @@ class EventLoop:
             timeout_s: float | None = None
             is_last = False
             while not is_last and thread is self._thread:
-                is_last = self._is_closing  # one more, for what came just before the end
+                # After ``close``, run one more iteration to handle the events that came just before
+                # it.
+                is_last = self._is_closing
                 self._is_sleeping = True
                 now_s, polled_s, self._polled_s = self.clock.now_s(), self._polled_s, math.inf
                 self.iterations_s += max(0.0, now_s - polled_s)
@@ -253,7 +269,11 @@ class EventLoop:
             began_s = self.end_step(timer.callback, began_s)
 
     def run_steps(self) -> None:
-        """Within an iteration: run the steps that are due. Its rest serves every ``wake`` so far."""
+        """Run the steps that are due. Call this within an iteration.
+
+        It also clears pending ``wake`` requests, because the rest of this iteration will serve
+        them.
+        """
         self._is_due = False
         for step in filter(_is_due, self.steps):
             step.is_due, began_s = False, self.clock.now_s()
@@ -267,7 +287,11 @@ class EventLoop:
             return since_s
 
     def exit_blocking(self, since_s: float) -> bool:
-        """Mark its end. False if another thread has taken over: then leave the iteration at once."""
+        """Mark the end of work that may block the loop.
+
+        Return False if another thread has taken over the loop meanwhile. The caller must then leave
+        the iteration at once.
+        """
         with self._blocking_lock:
             if self._blocking_since_s != since_s:
                 return False
@@ -275,10 +299,14 @@ class EventLoop:
             return True
 
     def end_step(self, step: str | Callable[[], object], began_s: float) -> float:
-        """Log a step, given by name or as its callback, if it was slow. Returns the time now."""
+        """Log ``step`` if it was slow, and return the current time.
+
+        ``step`` is a name or a callback.
+        """
         now_s = self.clock.now_s()
         if now_s - began_s > SLOW_STEP_S:
-            # No warning: a busy machine makes any step slow, and so do an application's long commands.
+            # This is not a warning, because a busy machine or a long command can make any step
+            # slow.
             log.info("slow step=%s took=%.3f", _step_name(step), now_s - began_s)
         return now_s
 
@@ -291,7 +319,9 @@ class EventLoop:
         with self._dispatch_lock:
             began_s = self.clock.now_s()
             if len(events) >= EVENTS_MAX:
-                # A peer may be behind thousands of clients, and one that seems silent is presumed dead.
+                # Not all ready sockets fit into ``events``. Always try the peers' sockets first:
+                # they could be queued behind thousands of clients, and a peer that seems silent is
+                # presumed dead.
                 events = [*(dict.fromkeys(self._peers, READABLE) | dict(events)).items()]
             for fd, _ in events:
                 if fd == self._wakeup_read_fd:
@@ -302,7 +332,7 @@ class EventLoop:
 
 
 def _step_name(step: str | Callable[[], object]) -> str:
-    """A step's name for the log. A callback's arguments stay out: they may be users' data."""
+    """Return a step's name for the log, without its arguments, which may hold users' data."""
     while isinstance(step, partial):
         step = step.func
     if isinstance(step, str):

@@ -3,15 +3,15 @@
     length 4 | version 1 | type 1 | cluster id 8 | sender 8 | receiver 8 | body | CRC32 4
 
 Each node connects to each other node, and a connection carries messages one way. First both sides
-send a HELLO, with their boot id, read mode, level and protocol, so that nobody is sent a frame that it
-does not know. Entries have the same format in a message as on disk.
+send a HELLO with their boot id, read mode, level and protocol, so that no node is sent a frame that
+it can't decode. Entries have the same format in a message as on disk.
 
 Rule 1: every frame has a length, a format version, a checksum, and the ids of the cluster, the
-sender and the receiver. So a message is never changed on its way, and never believed by another
-cluster that happens to use the same port.
+sender and the receiver. So a damaged message is detected, and so is a message for another cluster
+that happens to use the same port.
 Rule 2: the length is checked before memory is allocated for the frame.
-Rule 3: every layout is explicit. Nothing from the network is ever unpickled, which could run as
-code.
+Rule 3: every layout is explicit. Nothing from the network is ever unpickled, because that could run
+arbitrary code.
 
 No I/O. The connections are in ``raft/transport/links.py`` and ``raft/transport/listener.py``.
 """
@@ -71,13 +71,14 @@ from raft.core.version import IMPLICIT_PROTOCOL_MAX
 
 FORMAT_VERSION: Final = 3
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, plus framing
-ADMIN_FRAME_BYTES_MAX: Final = 256 << 10  # of an admin request or reply
-HANDSHAKE_BYTES_MAX: Final = 1024  # an unidentified caller gets no more memory
-TEXT_BYTES_MAX: Final = 900  # of a name or a reason in a handshake
+ADMIN_FRAME_BYTES_MAX: Final = 256 << 10  # the largest admin request or reply
+HANDSHAKE_BYTES_MAX: Final = 1024  # limits the memory that an unidentified caller can take
+TEXT_BYTES_MAX: Final = 900  # the longest name or reason in a handshake
 # Leaves headroom, so that a server which adopts a term can still increment it.
 TERM_MAX: Final = 1 << 62
 PREFIX_BYTES: Final = 4  # each frame begins with its length
-# Short reads are merged up to this size, so that a frame which trickles in takes no more memory.
+# Short reads are merged into buffers of up to this size. Otherwise a frame that arrives a few bytes
+# at a time would take far more memory than its length.
 _MERGED_BYTES_MAX: Final = 4096
 
 
@@ -138,11 +139,12 @@ class Hello(_Handshake):
 
     lease_reads: bool  # leases only work if all members use them
     node_id: str
-    # Where the sender can be dialled, which may be news to the receiver. Empty in the answer.
+    # The address at which the sender can be dialled. The receiver may not know it yet. It is empty
+    # in the listener's reply.
     host: str = ""
     peer_port: int = 0
     peer_version: PeerVersion = FIRST_VERSION
-    # See raft/transport/peer_auth.py. Both are in hexadecimal.
+    # For authentication (raft/transport/peer_auth.py). Both fields are hexadecimal.
     nonce: str = ""
     proof: str = ""
     is_authenticated: bool = False  # not sent: set by the receiver after checking the proof
@@ -150,7 +152,7 @@ class Hello(_Handshake):
 
 @dataclass(frozen=True, slots=True)
 class Refused(_Handshake):
-    """The answer to a Hello that is not accepted. The other side logs the reason."""
+    """The answer to a Hello that is not accepted. The caller logs the reason."""
 
     reason: str
 
@@ -159,17 +161,19 @@ class Refused(_Handshake):
 _HEADER = struct.Struct(">IBB8s8s8s")  # length, version, type, cluster id, sender, to
 _LENGTH = struct.Struct(">I")
 _CHECKSUM = struct.Struct(">I")
-_TLS_RECORDS = (0x1503, 0x1603)  # how an alert and a handshake of TLS begin; longer than any frame
+# The first two bytes of a TLS alert and of a TLS handshake. Read as a length, they exceed
+# FRAME_BYTES_MAX, so they can't begin a real frame.
+_TLS_RECORDS = (0x1503, 0x1603)
 _FRAME_BYTES_MIN = _HEADER.size + _CHECKSUM.size
 _IDS = slice(6, _HEADER.size)  # where the three ids stand in a frame
 
-# boot_id, lease_reads, peer_port, length of host. Then host, node_id, a NUL, and the level,
-# version, nonce, proof and protocol, separated by spaces. Version 0.1.0 sends no NUL, and takes
-# everything after the host for the name. Others before protocol 7 end with the proof, and skip what
-# follows it.
+# The fields: boot_id, lease_reads, peer_port, length of host. They are followed by the host, the
+# node_id, a NUL, and then level, version, nonce, proof and protocol, separated by spaces. Version
+# 0.1.0 sends no NUL, and takes everything after the host as the name. Other versions before
+# protocol 7 send nothing after the proof, and ignore anything there.
 _HELLO = struct.Struct(">8s?HB")
 _REFUSED = struct.Struct(">8s")  # boot_id; reason follows
-_APPEND_ENTRIES = struct.Struct(">QQQQQ")  # all its numbers; encode_entries() follows
+_APPEND_ENTRIES = struct.Struct(">QQQQQ")  # the five numbers; the encoded entries follow
 _append_numbers = attrgetter("term", "prev_index", "prev_term", "commit_index", "round")
 _SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # all but the data, which follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
@@ -179,26 +183,28 @@ _APP_MESSAGE = struct.Struct(">Q")  # the term; the data follows
 # follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
 _PING = struct.Struct(">QQQQH9?")  # the fields before the padding
-_HEARS_LEADER: Final = (
-    b"\x01"  # precedes the padding, and older versions take it for a part of that
-)
-_IS_CHUNK: Final = 1 << 31  # added to such a length
+# Sent before a ping's padding if ``hears_leader`` is set. Older versions take it as padding.
+_HEARS_LEADER: Final = b"\x01"
+_IS_CHUNK: Final = 1 << 31  # set in a proposed command's length if the command is a chunk
 _legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
 
 class _NumericMessageCodec(NamedTuple):
-    """The body of a message that has only numbers, in the order of its fields after the ids."""
+    """The codec for a message whose fields have fixed sizes.
+
+    ``layout`` packs the fields that follow ``sender`` and ``to``, in their order.
+    """
 
     frame_type: FrameType
     message: type[Message]
     layout: struct.Struct
-    make: Callable[[Iterable[object]], Message]  # raises ValueError for numbers that mean nothing
+    make: Callable[[Iterable[object]], Message]  # raises ValueError for invalid values
 
 
 def _decode_append_reply(fields: Iterable[object]) -> AppendReply:
     *others, disk_space = fields
     assert isinstance(disk_space, int)
-    # DiskSpace() is slow, so the usual 0 goes without it.
+    # Calling DiskSpace() is slow, so skip the call for the usual value 0.
     return AppendReply._make((*others, DiskSpace(disk_space) if disk_space else DiskSpace.PLENTY))
 
 
@@ -280,7 +286,10 @@ def _id_bytes(hex_id: str) -> bytes:
 def _build_frame(
     frame_type: FrameType, ids: tuple[str, MemberId, MemberId], body: bytes, *more: bytes
 ) -> bytes:
-    """A frame with ``body`` and then ``more``: apart, so that large data is copied only once."""
+    """Return a frame whose body is ``body`` followed by the buffers in ``more``.
+
+    The buffers are passed separately so that large data is copied only once.
+    """
     length = _FRAME_BYTES_MIN - _LENGTH.size + len(body)
     for buffer in more:
         length += len(buffer)
@@ -334,9 +343,12 @@ def _check_length(length: int, bytes_max: int) -> None:
 
 
 def _check_frame(frame: bytes | memoryview, checksum: int) -> int:
-    """The type of a frame, which comes without its checksum at the end. Raises FrameError."""
+    """Verify a frame's version and checksum, and return its type. Raises FrameError.
+
+    ``frame`` does not include the trailing checksum.
+    """
     version, frame_type = frame[4], frame[5]
-    # The version first, because a later one may have its checksum elsewhere.
+    # Check the version first, because a later format may have its checksum elsewhere.
     if version != FORMAT_VERSION:
         raise FrameError(f"a frame of format version {version}; this is {FORMAT_VERSION}")
     if zlib.crc32(frame) != checksum:
@@ -350,9 +362,10 @@ class FrameDecoder:
     def __init__(self, cluster_id: str, *, sender: MemberId, to: MemberId) -> None:
         self._ids = (cluster_id, sender, to)
         self._raw_ids = _id_bytes(cluster_id) + _id_bytes(sender) + _id_bytes(to)
-        # What was fed and is not decoded yet. It is joined once, when the first frame is whole.
+        # The received bytes that are not decoded yet. They are joined only once the first frame is
+        # complete.
         self._buffers: list[bytes | memoryview] = []
-        self._missing_bytes = 0  # until there is more to learn
+        self._missing_bytes = 0  # how many more bytes must arrive before decoding can continue
 
     def feed(self, data: bytes) -> None:
         """Add received bytes. They may begin and end anywhere in a frame."""
@@ -447,7 +460,7 @@ def _decode_ping(frame: memoryview, sender: MemberId, to: MemberId) -> Ping:
 
 
 def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Proposal:
-    """Raises ValueError or struct.error."""
+    """Decode a PROPOSAL frame. Raises ValueError or struct.error."""
     *numbers, admitted_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
     lengths = struct.unpack_from(f">{count}I", frame, at)
@@ -470,9 +483,9 @@ def _decode_chunk(data: memoryview) -> EntryChunk:
 def _check_entries(
     entries: Sequence[Entry], prev_index: int, prev_term: int, leader_term: int
 ) -> None:
-    """Raises ValueError if these entries can't follow the one before them in this leader's log.
+    """Raise ValueError unless ``entries`` can validly follow ``prev_index`` in a leader's log.
 
-    Core and disk assert the same, because by then only a bug of ours could break it.
+    The core and the WAL only assert these conditions, so bad input must be rejected here.
     """
     for index, entry in enumerate(entries, prev_index + 1):
         if entry.index != index or entry.term < prev_term:
@@ -492,7 +505,7 @@ def encode_handshake(message: Hello | Refused) -> bytes:
     """The Hello or Refused as one frame of at most HANDSHAKE_BYTES_MAX."""
     boot_id = _id_bytes(message.boot_id)
     if isinstance(message, Hello):
-        host = message.host.encode()[:255]  # a DNS name is no longer
+        host = message.host.encode()[:255]  # the maximum length of a DNS name
         body = _HELLO.pack(boot_id, message.lease_reads, message.peer_port, len(host))
         level, version, protocol = message.peer_version
         version_token = version.replace(" ", "_")

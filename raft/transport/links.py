@@ -6,20 +6,19 @@ thread ever has to read from a connection while it writes to it.
 Rule 2: a link may lose, delay or reorder messages. It never changes one
 (``raft/transport/frames.py``).
 Rule 3: silence is no evidence of death. A peer's process counts as dead only if, after its link
-broke, its port refuses connections or another process answers there. Time-outs are the core's
-business.
-Rule 4: that may be wrong, because a firewall refuses too. It is good enough to start an election,
-or to choose whom to ask. Anything that is unsafe while the process lives needs
-``PeerLinks.is_process_running``.
+broke, its port refuses connections or another process answers there. Timeouts are left to the core.
+Rule 4: that verdict may be wrong, because a firewall can refuse connections too. It is good enough
+to start an election, or to choose which peer to ask. Anything that is unsafe while the process
+lives must check ``PeerLinks.is_process_running``.
 Rule 5: a peer is never sent a message that its version can't decode, whichever component tries
 (``MESSAGES_BY_PROTOCOL`` in ``raft/core/messages.py``). Version 0.1.0 closes every connection on
 which it finds such a message.
 
-Each link has a thread, ``raft-peer-<node>``, which dials, does the handshake, and sends whatever
-would block. But a thread that posts a message also sends it if that does not block: waking the
-link's thread would cost more.
+Each link has a thread, ``raft-peer-<node>``, which dials, does the handshake, and sends the data
+that would block. A thread that posts a message sends it directly if that does not block, because
+waking the link's thread would cost more.
 
-The callbacks of a link come from its thread.
+A link calls its callbacks on its own thread.
 """
 
 from __future__ import annotations
@@ -53,9 +52,10 @@ from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-# Of ``last_error``, if the peer refused the handshake.
+# ``last_error`` begins with this text if the peer refused the handshake.
 REFUSED_PREFIX: Final = "refused by the peer: "
-# How every version of ``PeerListener`` refuses a call that is meant for another member.
+# Matches the reason with which any version of ``PeerListener`` refuses a connection that is meant
+# for another member.
 _OTHER_MEMBER: Final = re.compile(r"(?P<name>.+?) is member \S+ of cluster \S+, not member ")
 QUEUE_MESSAGES_MAX: Final = 256
 JOINED_BYTES_MAX: Final = 16 << 10  # app messages are joined up to this size, to save system calls
@@ -68,16 +68,16 @@ class _LinkBrokenError(Exception):
 
 
 class _Connection:
-    """A connection for sending only: whole frames, by one thread at a time."""
+    """A send-only connection. It sends whole frames, and one thread at a time may use it."""
 
     def __init__(self, sock: socket.socket, stall_s: float) -> None:
         sock.setblocking(False)
         self.sock = sock
         self._stall_s = stall_s
-        self.unsent = memoryview(b"")  # of a frame that was sent in part: it must go first
+        self.unsent = memoryview(b"")  # the rest of a partly sent frame, which must go first
 
     def try_send(self, frame: bytes) -> bool:
-        """Send without blocking. False if some is left, which ``flush`` must send."""
+        """Send without blocking. Return False if bytes are left over, which ``flush`` must send."""
         assert not self.unsent
         try:
             sent = send_nonblocking(self.sock, frame)
@@ -126,9 +126,9 @@ class PeerLink:
         send_timeout_s: float = 5.0,
         own_version: PeerVersion = FIRST_VERSION,
     ) -> None:
-        """``address`` is where the peer can dial this server, for its answers.
+        """``address`` is where the peer can dial this server, to send its replies.
 
-        ``on_fatal`` gets what a callback raised, just before the thread dies of it.
+        If a callback raises an exception, ``on_fatal`` gets it, and the link's thread then ends.
         """
         self.peer = peer
         self._hello = Hello(
@@ -149,25 +149,25 @@ class PeerLink:
         self._handshake_timeout_s = handshake_timeout_s
         self._send_timeout_s = send_timeout_s
 
-        self._loop = loop  # notices the end of the connection
+        self._loop = loop  # watches the socket, to notice when the peer closes it
         self._broken_reason = ""  # why the connection is unusable
-        self._wakeup = threading.Event()  # the thread has something to do
+        self._wakeup = threading.Event()  # set when the link's thread has work
         # Posted messages. A full queue drops its oldest: Raft tolerates loss.
         self._queue: deque[Message] = deque(maxlen=QUEUE_MESSAGES_MAX)
-        self._app_messages_lock = threading.Lock()  # guards the next two
+        self._app_messages_lock = threading.Lock()  # guards the next two fields
         self._app_messages: deque[AppMessage] = deque()
         self._app_messages_bytes = 0
-        self.sent_bytes = 0  # of all frames so far
+        self.sent_bytes = 0  # the total size of all frames sent
         # How often the peer may have missed app messages; any thread may read it.
         self.gaps_count = 0
         self._connection: _Connection | None = None  # while the link is up
         # The peer has accepted the connection, and nothing has shown that it is broken.
         self.is_up = False
-        # Held by the one thread that takes frames and sends them, so that they leave in order, and
-        # to begin or end a connection.
+        # Held while a thread takes queued messages and sends them, so that they leave in order.
+        # Also held while a connection is installed or removed.
         self._sending = threading.Lock()
-        # There is something to send. Set before trying _sending, cleared by the thread that holds
-        # it.
+        # True if there may be something to send. A sender sets it before it tries to acquire
+        # _sending, and the thread that holds _sending clears it.
         self._due = False
         self._last_error = ""
         self._should_redial = False
@@ -176,9 +176,9 @@ class PeerLink:
         self._closing = False
         self._sock: socket.socket | None = None
 
-        # The thread owns the rest.
-        self._failures = 0  # attempts in a row, for the pause between them
-        self._peer_boot_id = ""  # of the process that answered last
+        # Only the link's thread changes the remaining fields.
+        self._failures = 0  # consecutive failures; they determine the backoff
+        self._peer_boot_id = ""  # the boot id of the process that answered last
         self.peer_version = FIRST_VERSION  # what the peer runs; any thread may read it
         self.is_authenticated = False  # the peer knows our first secret; any thread may read it
         self._fate_unknown = False  # the link broke, and we don't know yet whether the peer died
@@ -190,7 +190,10 @@ class PeerLink:
     # ---- Any thread ----
 
     def start(self) -> None:
-        """Begin to dial. If the system has no thread left for that, call it again later."""
+        """Start the link's thread, which dials the peer.
+
+        If the system can't start a thread now, the failure is logged. Call this method again later.
+        """
         try:
             with self._lock:
                 if not (self.is_started or self._closing):
@@ -232,7 +235,7 @@ class PeerLink:
 
     @property
     def has_app_backlog(self) -> bool:
-        """Whether a quarter of the queue for app messages is taken."""
+        """Whether the queue of app messages is more than a quarter full."""
         return self._app_messages_bytes > APP_MESSAGES_BYTES_MAX // 4
 
     def post_app_message(self, app_message: AppMessage) -> None:
@@ -260,7 +263,8 @@ class PeerLink:
         """Send the queued messages without blocking. The link's own thread sends the rest."""
         self._due = True
         while self._due and self._connection is not None:
-            # If another thread is sending, it looks at _due once more after it lets go of the lock.
+            # If another thread is sending, leave the work to it. It checks _due again after
+            # releasing the lock.
             if not self._sending.acquire(blocking=False):
                 return
             try:
@@ -308,7 +312,10 @@ class PeerLink:
         self._wakeup.set()
 
     def close(self, timeout_s: float = 2.0) -> None:
-        """``stop``, and join the thread. Not from a callback, nor with a lock that a callback takes."""
+        """Stop the link and wait for its thread to exit.
+
+        Do not call this from a link's callback, or while holding a lock that a callback takes.
+        """
         self.stop()
         if self.is_started and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
@@ -326,7 +333,7 @@ class PeerLink:
                     self._back_off()
 
     def _dial(self) -> _Connection | None:
-        """A connection that the peer has accepted; None if that failed."""
+        """Connect and do the handshake. Return the connection, or None if that failed."""
         self._should_redial = False
         try:
             sock = self._connect((self.peer.host, self.peer.peer_port), CONNECT_TIMEOUT_S)
@@ -335,7 +342,7 @@ class PeerLink:
             self._record_failure(logging.WARNING, describe_error(error))
             self._detect_peer_death("")
             return None
-        except (OSError, FrameError, ValueError) as error:  # ValueError: not a possible host name
+        except (OSError, FrameError, ValueError) as error:  # ValueError: an invalid host name
             self._record_failure(logging.WARNING, describe_error(error))
             return None
         if isinstance(answer, Refused):
@@ -350,7 +357,11 @@ class PeerLink:
         return _Connection(sock, self._send_timeout_s)
 
     def _explain_refusal(self, answer: Refused) -> str:
-        """The peer's reason, unless it is another node of this cluster: it can't know who was meant."""
+        """Return the peer's reason for refusing us, or a clearer one if another node answered.
+
+        A node that answers at the peer's address can't know the name of the node that we meant to
+        reach.
+        """
         peer = self.peer
         other = _OTHER_MEMBER.match(answer.reason)
         if other is None or other["name"] == peer.node_id:
@@ -385,10 +396,11 @@ class PeerLink:
             sock.close()
 
     def _detect_peer_death(self, boot_id: str) -> None:
-        """Report the peer's death if its port now has another process's ``boot_id`` ("": none).
+        """After a broken link, report the peer as dead if ``boot_id`` is not its last process's.
 
-        A dying process may accept one more connection before its port closes, and then say nothing.
-        So this waits for the first attempt after the break that tells anything.
+        ``boot_id`` identifies the process that now answers at the peer's port, and is "" if the
+        port refuses connections. A dying process may accept one more connection and then say
+        nothing. So the verdict waits for the first attempt that gets a refusal or an answer.
         """
         if self._fate_unknown and boot_id != self._peer_boot_id:
             log.info("peer process died node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
@@ -414,8 +426,9 @@ class PeerLink:
     def _send_until_broken(self, connection: _Connection) -> None:
         """Send over the connection until it breaks or the link is closed."""
         self._last_error = ""
-        # A thread may still send over the last connection: what it is about to take must not vanish,
-        # and nothing for the new one may go there.
+        # Take the send lock, because another thread may still be sending on the old connection. The
+        # queues must not be cleared under it, and it must not take messages meant for the new
+        # connection.
         with self._sending, self._app_messages_lock:
             self._queue.clear()
             self._app_messages.clear()
@@ -443,8 +456,8 @@ class PeerLink:
             self.is_up = False
             connection.sock.close()
         self._fate_unknown = True
-        # Redial at once to learn the peer's fate. But back off if that just happened: the peer may
-        # accept every connection and then break it.
+        # Redial at once to find out whether the peer has died. But back off if the last immediate
+        # redial was only just now, because the peer may accept every connection and then break it.
         now_s = self._loop.clock.now_s()
         if now_s - self._redialled_s >= BACKOFF_S_MAX:
             self._redialled_s = now_s
@@ -461,7 +474,7 @@ class PeerLink:
             self._wakeup.set()
 
     def _next_frame(self) -> bytes:
-        """Take the next message, and encode it. There must be one."""
+        """Dequeue the next message and return it as a frame. A message must be queued."""
         message: Message
         if self._queue:
             message = self._queue.popleft()
@@ -485,7 +498,7 @@ def _disconnect_reason(sock: socket.socket) -> str:
     try:
         return "the peer sent what it must not" if sock.recv(1) else "the peer closed it"
     except BlockingIOError:
-        return ""  # the event was that of an earlier connection with the same number
+        return ""  # a stale event of an earlier socket with the same descriptor
     except OSError as error:
         return describe_error(error)
 
@@ -496,8 +509,8 @@ def _disconnect_reason(sock: socket.socket) -> str:
 class PeerLinks(dict[MemberId, PeerLink]):
     """The links by peer id, and what is known about the peers' processes.
 
-    It has no lock of its own: the caller's guards it. Some methods return a call that changes a
-    link; make that call after letting go of the lock.
+    It has no lock of its own, so the caller's lock must guard it. Some methods return a function
+    that changes a link. Call that function after releasing the lock.
     """
 
     def __init__(self, make: Callable[[Member], PeerLink]) -> None:
@@ -505,7 +518,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         self._make = make
         # Peers with a connection to us, and their boot ids.
         self.connected: dict[MemberId, str] = {}
-        self.dead: set[MemberId] = set()  # peers whose port refuses, or is another process's
+        self.dead: set[MemberId] = set()  # peers whose port refuses, or has a new process
         self.versions: dict[MemberId, PeerVersion] = {}  # each peer's last known version
         self._due: list[PeerLink] = []
 
@@ -527,19 +540,20 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return self.versions.get(member_id, FIRST_VERSION)
 
     def seems_dead(self, member_id: MemberId) -> bool:
-        """Whether its process seems dead: its port and its connection to us both say so."""
+        """Whether the peer's port shows that it has died, and it has no connection to us either."""
         return member_id in self.dead and member_id not in self.connected
 
     def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:
-        """Whether this process of a peer still runs; None if that can't be known.
+        """Whether the peer's process with this ``boot_id`` still runs; None if that is unknown.
 
-        Only another process of this peer shows that it has exited. A port that refuses does not.
+        Only a connection from a different process of the same peer proves that it has exited. A
+        port that refuses connections does not.
         """
         connected = self.connected.get(member_id)
         return None if connected is None else connected == boot_id
 
     def ensure_link(self, peer: Member) -> Callable[[], None]:
-        """Create or update the link to ``peer``. Returns the call that makes it dial."""
+        """Create or update the link to ``peer``. Return a function that makes the link dial."""
         link = self.get(peer.member_id)
         if link is None:
             link = self[peer.member_id] = self._make(peer)
@@ -549,14 +563,14 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return partial(link.redirect, peer)
 
     def put(self, messages: Iterable[Message]) -> None:
-        """Queue each message on its link. One without a link is dropped."""
+        """Queue each message on the link to its receiver. Drop it if there is no such link."""
         for message in messages:
             if (link := self.get(message.to)) is not None:
                 link.put(message)
                 self._due.append(link)
 
     def post(self, messages: Iterable[Message]) -> None:
-        """Send each message at once. One without a link is dropped. Call it without the lock."""
+        """Send each message at once, or drop it if there is no link. Call this without the lock."""
         for message in messages:
             if (link := self.get(message.to)) is not None:
                 link.post(message)
@@ -569,7 +583,10 @@ class PeerLinks(dict[MemberId, PeerLink]):
     def remove_unneeded(
         self, membership: Membership, needed: Collection[MemberId | None]
     ) -> list[Callable[[], None]]:
-        """Drop the links to all but members and ``needed``. Returns the calls that stop them."""
+        """Remove the links to peers that are neither members nor in ``needed``.
+
+        Return the functions that stop those links.
+        """
         if len(self) < len(membership.members):
             return []  # the usual case: a link to each other member
         others = [i for i in self if i not in needed and membership.get(i) is None]

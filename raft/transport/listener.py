@@ -1,7 +1,8 @@
 """The peer port: accepts, authenticates and reads inbound peer connections.
 
 Rule 1: bytes that are not a whole, valid frame close their connection, and do no other harm.
-Rule 2: an unidentified caller costs little: few such connections, little memory, and a timeout.
+Rule 2: an unidentified caller can use few resources. The number of such connections, their memory
+and their time are all limited.
 
 Threads: ``accept-peers``; ``peer-handshake`` for each connection, during its handshake; then
 ``raft-loop``, which reads all connections and calls the handler. The other end of each connection
@@ -60,12 +61,13 @@ from raft.util.fatal import FatalErrorGuard
 log = logging.getLogger(__name__)
 
 UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshake
-# Connections whose callers have introduced themselves: more than any sensible cluster has members.
+# The limit on connections that have completed the handshake. It is more than any sensible cluster
+# has members.
 SENDERS_MAX: Final = 64
 ACCEPT_PAUSE_S: Final = 1.0
-NUMBER_PATTERN: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
-# The caller's host, and the id that its proof covers, while ``on_admin_request`` runs. Each request has
-# its own thread.
+NUMBER_PATTERN: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # matches numbers and hex ids
+# While ``on_admin_request`` runs: the caller's host, and the member id that it has authenticated
+# with. Each request has its own thread, and so its own value.
 ADMIN_CALLER: Final = ContextVar("admin_caller", default=("", ""))
 
 
@@ -121,8 +123,9 @@ class PeerListener:
     ) -> None:
         """Binds the address at once, so that a port in use is noticed early. Raises AddressError.
 
-        Callers then wait for ``start_accepting`` or ``start``. ``on_fatal`` gets any exception from
-        the handler, just before it kills the thread. ``clock`` becomes the clock of the node.
+        Incoming connections wait until ``start_accepting`` or ``start`` is called. If the handler
+        raises an exception, ``on_fatal`` gets it, and the thread then ends. ``clock`` becomes the
+        clock of the node.
         """
         self.auth = auth or PeerAuth()
         self._listening = self.auth.transport.listen(host, port)
@@ -135,18 +138,18 @@ class PeerListener:
         self.loop = EventLoop(on_fatal, clock)
         self._receiver = SocketReader(APPEND_BYTES_MAX)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
-        self._me = Identity("", "", "")  # these two are set before the acceptor starts
+        self._me = Identity("", "", "")  # this field and the next are set before accepting
         self._on_invited: Callable[[str], None] | None = None
         # Serves the admin request of an authenticated node.
         self.on_admin_request: Callable[[bytes], bytes] = _empty_reply
         self._handler: PeerHandler | None = None  # set before _started
-        self._started = threading.Event()  # or closed
-        # Held while the handler learns that a connection has come or gone, so that it learns all of
-        # this in order. Lock order: that of the loop > _reporting > _lock, and > whatever the handler
-        # takes.
+        self._started = threading.Event()  # also set on close
+        # Held while the handler is told that a connection has opened or closed, so that it learns
+        # of these events in order. Lock order: the event loop's dispatch lock, then _reporting,
+        # then _lock or any lock of the handler.
         self._reporting = threading.Lock()
-        # Guards the following fields. Also held to close a socket, so that ``shutdown_socket``
-        # never meets a closed one.
+        # Guards the following fields. It is also held while a socket is closed, so that
+        # ``shutdown_socket`` is never called on a closed socket.
         self._lock = threading.Lock()
         self._closing = False
         self._connections: set[_InboundConnection] = set()
@@ -165,10 +168,10 @@ class PeerListener:
     def start_accepting(
         self, me: Identity, on_invited: Callable[[str], None] | None = None
     ) -> None:
-        """Start answering probes and admin requests; peers keep waiting for ``start``.
+        """Start answering probes and admin requests. Peer connections still wait for ``start``.
 
-        A cluster probes a new node before adding it. Its leader then dials the node: ``on_invited``
-        is called with the id of its cluster, and may call ``start``.
+        A cluster probes a new node before adding it, and its leader then dials the node. At that
+        point ``on_invited`` is called with the leader's cluster id. It may call ``start``.
         """
         self._me = me
         self._on_invited = on_invited
@@ -185,7 +188,7 @@ class PeerListener:
             self.start_accepting(handler.identity)
 
     def close(self, timeout_s: float = 2.0) -> None:
-        """Close the port and all connections, without a call of the handler."""
+        """Close the port and all connections, without notifying the handler."""
         with self._lock:
             self._closing = True
             connections = list(self._connections)
@@ -193,7 +196,7 @@ class PeerListener:
                 shutdown_socket(inbound.sock)
             threads = [i.handshake_thread for i in connections if i.handshake_thread is not None]
         self._started.set()
-        shutdown_socket(self._listening)  # which ends a call of accept
+        shutdown_socket(self._listening)  # interrupts the acceptor's blocking accept
         if self._acceptor is not None:
             threads.append(self._acceptor)
         deadline = RealDeadline(timeout_s)
@@ -219,7 +222,7 @@ class PeerListener:
         try:
             sock, (host, *_) = self._listening.accept()
         except (ConnectionAbortedError, TimeoutError):
-            return  # the caller has hung up already, or there was none
+            return  # the caller has already hung up, or no caller came in time
         except OSError as error:  # no file descriptors left, most likely
             self._pause_accepting(error)
             return
@@ -232,8 +235,8 @@ class PeerListener:
                 if self._closing:
                     sock.close()
                     return
-                # Members identify themselves at once. So the caller that has waited longest is not
-                # a member.
+                # Make room by dropping the oldest unidentified connection. Members identify
+                # themselves at once, so it is unlikely to be a member's.
                 if len(self._unidentified) >= UNIDENTIFIED_MAX:
                     oldest = next(iter(self._unidentified))
                     del self._unidentified[oldest]
@@ -241,7 +244,7 @@ class PeerListener:
                 inbound.handshake_thread.start()
                 self._connections.add(inbound)
                 self._unidentified[inbound] = None
-        except RuntimeError as error:  # no threads left: the peer dials again
+        except RuntimeError as error:  # no thread can be started; the peer will dial again
             sock.close()
             self._pause_accepting(error)
 
@@ -262,7 +265,8 @@ class PeerListener:
             self._register_peer(inbound, hello, self._handler)
             early = b""
             if isinstance(inbound.sock, TlsSocket):
-                # The first messages may have come with the end of the handshake, so no poll sees them.
+                # The first messages may have arrived with the end of the handshake. They are then
+                # buffered in the TLS engine, where epoll can't see them.
                 with suppress(OSError):
                     early = inbound.sock.recv_all(may_wait=False)
             if not early or self._process_bytes(inbound, early):
@@ -285,7 +289,9 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                # Unauthenticated nodes are probed too, and could relay that handshake to here.
+                # Serve an admin request only if the Hello is addressed to NO_CLUSTER. A probe names
+                # a member instead. Probes also go to untrusted addresses, and an attacker there
+                # could relay the probe's authenticated handshake to this port.
                 if (
                     self.auth.server_handshake(sock, hello, answer, timeout_s)
                     and hello.to == NO_CLUSTER
@@ -318,7 +324,10 @@ class PeerListener:
         return hello
 
     def _accept_invitation(self, inbound: _InboundConnection, hello: Hello) -> bool:
-        """If this node is new, answer the leader that dials it and join its cluster; else False."""
+        """If this node has no cluster yet, accept the calling leader and join its cluster.
+
+        Return False if the node already has a cluster, or does not accept invitations.
+        """
         if self._on_invited is None or self._started.is_set():
             return False
         # Authenticate first, or anybody could claim this node permanently.
@@ -334,6 +343,7 @@ class PeerListener:
     def _serve_admin_request(self, sock: socket.socket, me: Hello) -> None:
         try:
             request = receive_admin_frame(sock, FrameType.ADMIN_REQUEST, self._handshake_timeout_s)
+        # the caller has hung up
         except ConnectionError:
             return  # it has hung up
         sock.sendall(
@@ -351,7 +361,8 @@ class PeerListener:
         if hello.cluster_id != me.cluster_id:
             return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
         if hello.to != me.member_id:
-            # Only the caller knows that member's name: see ``PeerLink._explain_refusal``.
+            # Only the caller knows the name of the member that it wanted, so it improves this text:
+            # see ``PeerLink._explain_refusal``.
             return (
                 f"{mine}, not member {hello.to}. If that member is another node, check DNS and its "
                 f"address. If it was {me.node_id} with an earlier data directory, the new member replaces it"
@@ -419,7 +430,10 @@ class PeerListener:
             self._process_bytes(inbound, data)
 
     def _process_bytes(self, inbound: _InboundConnection, data: bytes) -> bool:
-        """Decode ``data`` and pass on the messages. False if it is invalid and was disconnected."""
+        """Decode ``data`` and pass the messages to the handler.
+
+        If the data is invalid, close the connection and return False.
+        """
         hello, decoder, handler = inbound.hello, inbound.decoder, self._handler
         assert hello is not None
         assert handler is not None
@@ -432,7 +446,7 @@ class PeerListener:
                 messages.extend(decoder.messages())
             finally:
                 if messages:
-                    # Continues in ``Inbox.on_messages``.
+                    # The handler is ``Inbox.on_messages``.
                     handler.on_messages(messages)
         except FrameError as error:
             log.warning("peer connection closed node=%s: %s", hello.node_id, error)
@@ -451,15 +465,17 @@ class PeerListener:
                 inbound.sock.close()
                 hello = inbound.hello
                 if hello is None or self._by_sender.get(hello.sender) is not inbound:
-                    return  # the handler never heard of it, or has a newer one from this peer
+                    # The handler was never told of this connection, or a newer one has replaced it.
+                    return
                 del self._by_sender[hello.sender]
                 if self._closing or self._handler is None:
                     return
             self._handler.on_disconnected(hello.sender)
 
     def _log_rejection_once(self, who: str, text: str) -> None:
-        """Log what is wrong with a caller, but only once while it tries again and again."""
-        what = NUMBER_PATTERN.sub("", text)  # an attacker could send other numbers each time
+        """Log why a caller was rejected, unless the same reason was last logged for that caller."""
+        # Ignore numbers in the comparison, or an attacker could flood the log by varying them.
+        what = NUMBER_PATTERN.sub("", text)
         with self._lock:
             if self._closing or self._logged.get(who) == what:
                 return

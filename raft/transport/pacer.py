@@ -1,8 +1,8 @@
 """``Pacer``: a token bucket that spreads a burst of calls over iterations of the event loop.
 
 Thousands of threads that wake at once all queue for the GIL, and the event loop waits behind them
-each time that it makes a system call. So threads are woken through a pacer. Other work that comes
-once for each client, such as closing its socket, is paced for the same reason: requests get in between.
+after each of its system calls. So threads are woken through a pacer. Other work that is needed once
+per client, such as closing its socket, is paced too, so that requests are served in between.
 
 Rule 1: a call runs at once while there are tokens. Otherwise it runs on the loop, in order.
 Rule 2: no call is dropped. ``close`` runs the queued ones.
@@ -18,15 +18,15 @@ from typing import Final
 from raft.transport.event_loop import EventLoop, Step
 
 TOKENS_MAX: Final = 64
-# The step adds tokens for the time that has passed, so that long iterations do not lower the
-# rate. A woken thread that has little to do needs the GIL for about half a token's time.
+# Tokens are added for the time that has passed, so that long iterations do not lower the rate. At
+# this rate, woken threads with little to do hold the GIL about half of the time.
 TOKENS_PER_S: Final = 4000
 ITERATION_TOKENS_MIN: Final = 4
-PAUSE_S: Final = 0.001  # the loop leaves the GIL to the woken threads
+PAUSE_S: Final = 0.001  # the pause between batches, in which the woken threads get the GIL
 
 
 class Pacer:
-    """Limits how many calls run in one iteration. Its ``step`` must be among the loop's."""
+    """Limits how many calls run in one iteration. Add its ``step`` to ``EventLoop.steps``."""
 
     def __init__(self, loop: EventLoop, iteration_tokens_min: int = ITERATION_TOKENS_MIN) -> None:
         self._loop = loop
@@ -55,7 +55,7 @@ class Pacer:
             self.step.schedule()
 
     def close(self) -> None:
-        """Run the queued calls, and all later ones at once: the loop may not iterate again."""
+        """Run the queued calls now, and stop pacing, because the loop may not iterate again."""
         with self._lock:
             self._is_closed = True
             due, self._queued = self._queued, deque()

@@ -11,7 +11,7 @@ With TLS all of this is encrypted, and both sides present a certificate first. A
 does not identify a node: clients may have one from the same authority.
 
 During rotation a node may know several secrets: it authenticates with the first, and accepts all.
-Version 0.1.0 can't authenticate. It is accepted until ``is_required`` says otherwise.
+Version 0.1.0 can't authenticate. Unauthenticated peers are accepted while ``is_required`` is false.
 """
 
 from __future__ import annotations
@@ -97,8 +97,8 @@ class PeerAuth:
     ) -> Hello | Refused:
         """Send ``hello`` and authenticate. Returns the reply.
 
-        Its ``is_authenticated`` tells whether the listener knows our first secret. Raises OSError,
-        FrameError or PeerAuthError.
+        The reply's ``is_authenticated`` tells whether the listener knows our first secret. Raises
+        OSError, FrameError or PeerAuthError.
         """
         known = self._known_secrets()
         hello = replace(hello, nonce=secrets.token_hex(NONCE_BYTES) if known else "")
@@ -114,7 +114,8 @@ class PeerAuth:
                     return replace(answer, is_authenticated=secret == known[0])
         if require_auth or self.is_required():
             raise PeerAuthError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
-        if known and answer.nonce:  # it waits for a proof
+        # The listener is waiting for a proof, so send it an empty one.
+        if known and answer.nonce:
             sock.sendall(encode_handshake(replace(hello, proof="")))
         return answer
 

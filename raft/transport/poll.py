@@ -1,7 +1,7 @@
 """A fallback for ``epoll`` and ``eventfd``, made of ``poll`` and a pipe, as on macOS.
 
-``raft/transport/event_loop.py`` uses whichever exists. With thousands of clients this is slower:
-each call passes all sockets to the kernel again.
+``raft/transport/event_loop.py`` uses it where ``epoll`` is missing. It is slower with thousands of
+clients, because each call passes all sockets to the kernel again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raft.transport.sockets import has_hung_up
 from raft.util.libc import IS_LINUX
 
 # The events to watch a socket for: data to read, or the other side's end of sending.
-READABLE: Final = select.POLLIN  # which is EPOLLIN too
+READABLE: Final = select.POLLIN  # EPOLLIN has the same value
 HANGUP: Final = select.EPOLLRDHUP if IS_LINUX else 0x2000
 
 HANGUP_CHECK_S: Final = 0.05  # how often to check for hangups, which ``poll`` reports on Linux only
@@ -41,10 +41,11 @@ class Poll:
         self._wake = wake
         self._poll = select.poll()
         self._hangup_fds: set[int] = set()
-        # ``register`` changes what is watched, then reads this; ``poll`` writes this, then reads what
-        # is watched. So at least one of the two sees what the other did, without a lock.
+        # ``register`` changes the watched sockets and then reads this flag. ``poll`` sets this flag
+        # and then reads the watched sockets. So at least one of them sees the other's change,
+        # without a lock.
         self._waits = False
-        self._has_changed = False  # since ``poll`` has begun to look
+        self._has_changed = False  # whether the watched sockets changed during ``poll``
 
     def register(self, fd: int, events: int) -> None:
         if events == HANGUP:
@@ -69,7 +70,9 @@ class Poll:
             timeout_s = HANGUP_CHECK_S if timeout_s is None else min(timeout_s, HANGUP_CHECK_S)
         self._has_changed = False
         events = self._poll.poll(None if timeout_s is None else timeout_s * 1000)
-        while self._has_changed:  # a number may stand for another socket by now
+        # If the watched sockets changed during the call, a reported descriptor may belong to
+        # another socket by now. Poll again.
+        while self._has_changed:
             self._has_changed = False
             events = self._poll.poll(0)
         self._waits = False
@@ -82,9 +85,9 @@ class Poll:
 def _has_hung_up(fd: int) -> bool:
     try:
         sock = socket.socket(fileno=fd)
-    except OSError:  # it has been forgotten and closed meanwhile
+    except OSError:  # another thread has unregistered and closed it meanwhile
         return False
     try:
         return has_hung_up(sock)
     finally:
-        sock.detach()  # it belongs to another object
+        sock.detach()  # the descriptor belongs to another socket object, so do not close it

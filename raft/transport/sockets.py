@@ -18,13 +18,14 @@ from raft.transport.tls import TlsSocket
 from raft.util.libc import DONT_WAIT, IS_LINUX, ReceiveBuffer, send_without_blocking
 
 ACCEPT_TIMEOUT_S = 0.5
-# Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
-# a reloaded web server. The kernel lowers it to net.core.somaxconn.
+# How many connections may wait to be accepted. Python's default of 128 is too low for a burst, such
+# as the workers of a reloaded web server. The kernel caps the value at net.core.somaxconn.
 LISTEN_BACKLOG = 4096
-# One non-blocking send encrypts about this much at most: half a millisecond of the event loop.
+# One non-blocking send encrypts about this much at most. That holds the event loop for half a
+# millisecond.
 TLS_SEND_BYTES_MAX: Final = 512 * 1024
-# What the kernel tells of a connection: tcp_info in tcp(7), tcp_connection_info in netinet/tcp.h of
-# macOS. The first byte is the state.
+# The socket option that returns a connection's TCP state in its first byte, and the value for an
+# established connection. See tcp_info in tcp(7), and tcp_connection_info in netinet/tcp.h of macOS.
 TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
 KEEP_IDLE = socket.TCP_KEEPIDLE if IS_LINUX else 0x10  # TCP_KEEPALIVE of macOS
 _DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
@@ -76,7 +77,7 @@ class AddressError(Exception):
 
 
 class AddressNotAvailableError(AddressError):
-    """This host lacks the address, or does not know the name. At boot both may come late."""
+    """This host lacks the address or can't resolve the name. During boot that may be temporary."""
 
 
 class PortTakenError(AddressError):
@@ -94,7 +95,7 @@ def bind(host: str, port: int) -> socket.socket:
     except socket.gaierror as error:
         text = f"can't listen on {host}: no address is known for that name ({error.strerror})"
         raise AddressNotAvailableError(text) from error
-    # A name such as localhost may have addresses of both kinds. Then IPv4 is what people expect.
+    # A name such as localhost may have both IPv4 and IPv6 addresses. People then expect IPv4.
     family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -121,7 +122,10 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def plain_host(host: str) -> str:
-    """An IPv4 address as such: a socket that listens on "::" reports it as ``::ffff:10.0.0.1``."""
+    """Return ``host`` without the IPv6 prefix that a dual-stack socket adds to IPv4 addresses.
+
+    For example, ``::ffff:10.0.0.1`` becomes ``10.0.0.1``.
+    """
     return host.removeprefix("::ffff:") if "." in host else host
 
 
@@ -138,9 +142,10 @@ def _address_error(host: str, port: int, error: OSError) -> AddressError:
 
 
 def dial(address: tuple[str, int], timeout_s: float) -> socket.socket:
-    """A connection that sends without delay. Raises OSError.
+    """Connect to ``address`` with TCP_NODELAY set. Raises OSError.
 
-    Else the system holds back a second small message until the first is confirmed: for 40 ms.
+    Without that option, the system holds a second small message back until the first is
+    acknowledged, which can take 40 ms.
     """
     sock = socket.create_connection(address, timeout_s)
     set_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -155,7 +160,8 @@ class _Tcp:
     def listen(self, host: str, port: int) -> ListeningSocket:
         sock = listen(host, port)
         if not IS_LINUX:
-            sock.settimeout(ACCEPT_TIMEOUT_S)  # elsewhere, shutdown does not interrupt accept
+            # On other systems, shutdown does not interrupt accept, so accept needs a timeout.
+            sock.settimeout(ACCEPT_TIMEOUT_S)
         return sock
 
 
@@ -165,10 +171,10 @@ TCP: Final[Transport] = _Tcp()
 def configure_socket(sock: socket.socket, silence_s: float) -> None:
     """Set TCP_NODELAY, and time out once the other host is silent for ``silence_s``.
 
-    To Linux a host that reads nothing is silent too.
+    On Linux, the timeout also applies to a host that is reachable but reads nothing.
     """
     if sock.family == socket.AF_UNIX:
-        return  # nothing is delayed there, and the other side's end is always noticed
+        return  # a Unix socket delays nothing, and always reports a closed peer
     set_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # TCP retransmits at growing intervals, up to two minutes. After a partition the connection
     # would stay mute long after the network has healed, so drop it and dial again.
@@ -186,10 +192,11 @@ def configure_socket(sock: socket.socket, silence_s: float) -> None:
 
 
 def refuse_self_connection(sock: socket.socket) -> None:
-    """Raises ConnectionRefusedError if the socket is connected to itself.
+    """Raise ConnectionRefusedError if the socket is connected to itself.
 
-    Dialling a port of this host on which nobody listens can do that: the kernel may pick the same
-    port for the near end. It would then be taken when its owner wants to listen on it.
+    That can happen when dialling a local port on which nobody listens, because the kernel may pick
+    the same port as the source port. The connection would then block the port for the server that
+    wants to listen on it.
     """
     if sock.family != socket.AF_UNIX and sock.getsockname() == sock.getpeername():
         raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
@@ -202,7 +209,10 @@ def shutdown_socket(sock: socket.socket | ListeningSocket) -> None:
 
 
 def is_at_eof(sock: socket.socket) -> bool:
-    """Whether the other side has closed the connection, even if its thread has yet to notice."""
+    """Whether the other side has closed the connection and nothing is left to read.
+
+    It only peeks, so it is safe to call while another thread owns the socket.
+    """
     try:
         return not sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except BlockingIOError:
@@ -214,13 +224,13 @@ def is_at_eof(sock: socket.socket) -> bool:
 def is_closed_by_peer(sock: socket.socket) -> bool:
     """Whether the other side has closed its direction, or all of the connection.
 
-    Unlike a poll, this is not misled by what this side has shut down, provided that the kernel tells
-    the TCP state. On a Unix socket only the end of both directions is seen.
+    Where the kernel reports the TCP state, a shutdown of reading on this side does not count, as it
+    would with a poll. On a Unix socket, only a close of both directions is detected.
     """
     try:
         if sock.family == socket.AF_UNIX:
             watch = select.poll()
-            # macOS tells of the end only if it is asked for something.
+            # macOS reports a hangup only if the poll asks for some event.
             watch.register(sock, select.POLLOUT)
             return any(events & (select.POLLHUP | select.POLLERR) for _, events in watch.poll(0))
         if (state := tcp_state(sock)) is not None:
@@ -254,7 +264,8 @@ def send_nonblocking(sock: socket.socket, data: bytes) -> int:
     """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
     if sock.__class__ is not TlsSocket:
         return send_without_blocking(sock, data)
-    sent = sock.send(data, DONT_WAIT)  # one chunk at most, however much the kernel would take
+    # A TLS socket sends at most one chunk per call, even if the kernel would take more.
+    sent = sock.send(data, DONT_WAIT)
     if sent < len(data):
         with contextlib.suppress(BlockingIOError):
             while sent < min(len(data), TLS_SEND_BYTES_MAX):

@@ -1,7 +1,7 @@
 """The timers of an event loop.
 
-A part keeps one timer for its earliest deadline, and moves it. So there are few, and a dict serves
-better than a heap, in which each move would leave a stale entry.
+Each component keeps one timer for its earliest deadline, and moves it as needed. So there are few
+timers, and a dict serves better than a heap, in which each move would leave a stale entry.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Timer:
             self._timers.move(self, when_s)
 
     def cancel(self) -> None:
-        """Do not run the callback, unless the loop has taken it already."""
+        """Cancel the callback. It still runs if the loop has already found it due."""
         self.reschedule(math.inf)
 
 

@@ -1,13 +1,14 @@
 """TLS sockets that two threads can read and write at once, and certificate loading.
 
-Python's own ``ssl.SSLSocket`` can't be read and written by two threads at a time, and here they
-are. So the TLS engine works in memory, under a lock that no one holds while the network is slow,
-and the bytes go through the plain socket.
+Python's ``ssl.SSLSocket`` can't be read and written by two threads at the same time, which this
+package needs. So the TLS engine works on memory buffers, under a lock that is never held during
+network I/O, and the encrypted bytes go through the plain socket.
 
-Rule 1: a receiver gets all that has been decrypted. No poll reports bytes that are buffered here.
-Rule 2: ``send`` returns how many bytes have left, like a socket's. The engine can't give back what it
-has encrypted. If a part of that does not leave at once, the last byte counts as not sent. The caller
-sends it again with the rest, and it is dropped.
+Rule 1: a reader must be given everything that can be decrypted, because epoll does not report bytes
+that are buffered here.
+Rule 2: ``send`` returns how many bytes were sent, like a plain socket. But encryption can't be
+undone. So if part of the encrypted data has to wait, ``send`` reports one byte less than it took.
+That makes the caller call again, and the next call sends the waiting data and skips that byte.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from raft.util.libc import DONT_WAIT, send_without_blocking
 from raft.util.text_file import strip_bom
 
 RENEWAL_FRACTION: Final = 0.1  # warn when less than this of a certificate's lifetime is left
-CA_RENEWAL_S_MAX: Final = 30 * 86400.0  # warn no earlier: a CA may be valid for decades
+CA_RENEWAL_S_MAX: Final = 30 * 86400.0  # the earliest warning, as a CA may last decades
 WRONG_PURPOSE: Final = 26  # X509_V_ERR_INVALID_PURPOSE
-HELLO_BYTE: Final = b"\x16"  # every TLS connection begins with it, and no frame or request
+HELLO_BYTE: Final = b"\x16"  # the first byte of TLS; no frame or request begins with it
 _RECORD_BYTES: Final = 16 * 1024
 _CHUNK_BYTES: Final = 64 * 1024
 
@@ -42,7 +43,10 @@ class TlsSocket(socket.socket):
     def __init__(
         self, sock: socket.socket, context: ssl.SSLContext, *, hostname: str | None = None
     ) -> None:
-        """``hostname`` is the server's, if this side is the client. Call ``handshake`` next."""
+        """Wrap ``sock``. Call ``handshake`` next.
+
+        On the client side, ``hostname`` is the server's name. On the server side it is None.
+        """
         timeout_s = sock.gettimeout()
         super().__init__(sock.family, sock.type, sock.proto, fileno=sock.detach())
         self.settimeout(timeout_s)
@@ -51,9 +55,11 @@ class TlsSocket(socket.socket):
             self._incoming, self._outgoing, server_side=hostname is None, server_hostname=hostname
         )
         self._lock = threading.Lock()  # guards the engine
-        self._sending = threading.Lock()  # held by whoever sends, also while the network is slow
+        self._sending = threading.Lock()  # held during a whole send, including network I/O
         self._rest = b""  # encrypted, and yet to be sent
-        self._is_byte_owed = False  # rule 2
+        # True if the last ``send`` reported one byte less than it encrypted, so that the caller
+        # would call again. The next call must skip that byte.
+        self._is_byte_owed = False
 
     def handshake(self, timeout_s: float) -> None:
         """Do the TLS handshake. Raises OSError, including its subclass ssl.SSLError."""
@@ -67,7 +73,8 @@ class TlsSocket(socket.socket):
     def _continue_handshake(self) -> bool:
         """Do as much of the handshake as is possible without waiting. True if it is complete.
 
-        Raises like ``handshake``, and BlockingIOError if only that can go on.
+        Raises the same errors as ``handshake``. BlockingIOError means that the socket is not ready,
+        and only the blocking ``handshake`` can continue.
         """
         self._receive_handshake(socket.MSG_DONTWAIT)
         return self._step_handshake(DONT_WAIT)
@@ -86,7 +93,7 @@ class TlsSocket(socket.socket):
                 self._engine.do_handshake()
                 is_complete = True
         except ssl.SSLError:
-            self._rest += self._outgoing.read()  # which tells the other side why
+            self._rest += self._outgoing.read()  # a TLS alert that tells the other side why
             with suppress(OSError):
                 self._flush(flags)
             raise
@@ -94,7 +101,8 @@ class TlsSocket(socket.socket):
         self._flush(flags)
         if not is_complete:
             return False
-        # A resumed session skips the check of the certificate, and yields a ticket for the next one.
+        # A resumed session skips the certificate check and gets a new ticket, so it could be
+        # resumed forever. Check the expiry here.
         shown = self._engine.getpeercert() if self._engine.session_reused else None
         if shown and _expiry_s(shown) < time.time():
             raise ssl.SSLCertVerificationError("the certificate of a resumed session has expired")
@@ -109,13 +117,13 @@ class TlsSocket(socket.socket):
 
     @property
     def has_buffered(self) -> bool:
-        """Whether bytes have arrived that ``poll`` can't see any more."""
+        """Whether received bytes are buffered in the TLS engine, where ``poll`` can't see them."""
         with self._lock:
             return bool(self._incoming.pending or self._engine.pending())
 
     def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
         if flags & socket.MSG_PEEK:
-            return super().recv(bufsize, flags)  # only to see whether the connection has ended
+            return super().recv(bufsize, flags)  # callers peek only to detect a closed connection
         while (data := self._decrypt(bufsize)) is None:
             self._feed(super().recv(_CHUNK_BYTES, flags))
         return data
@@ -126,7 +134,10 @@ class TlsSocket(socket.socket):
         return len(data)
 
     def recv_all(self, *, may_wait: bool) -> bytes:
-        """Everything that has arrived; b"" at the end. Raises BlockingIOError if it must not wait."""
+        """Return all plaintext that has arrived, or b"" at the end of the stream.
+
+        If there is none yet, wait for it, or raise BlockingIOError unless ``may_wait`` is set.
+        """
         while True:
             with self._lock:
                 is_more_here = self._incoming.pending or self._engine.pending()
@@ -139,7 +150,7 @@ class TlsSocket(socket.socket):
     def feed_and_decrypt(self, received: bytes) -> bytes:
         """Add ciphertext from the socket, and return all available plaintext; b"" at the end.
 
-        Raises BlockingIOError if more has to come first.
+        Raises BlockingIOError if no TLS record is complete yet.
         """
         with self._lock:
             if not received:
@@ -151,7 +162,10 @@ class TlsSocket(socket.socket):
         return data
 
     def _decrypt_all(self) -> bytes | None:
-        """Decrypt all complete records; None if none, b"" at the end. Engine calls are costly."""
+        """Decrypt all complete records. Return None if there are none, and b"" at the end.
+
+        The loop checks for pending bytes first, because calls into the TLS engine are costly.
+        """
         parts: list[bytes] = []
         try:
             while not parts or self._engine.pending() or self._incoming.pending:
@@ -232,7 +246,8 @@ class TlsFiles:
     authority: Path | None = None
 
 
-_Kind = tuple[int, ssl.VerifyMode, bool]  # of a context: protocol, mode, whether it issues tickets
+# The key of a TLS context: protocol, verify mode, and whether it issues session tickets.
+_Kind = tuple[int, ssl.VerifyMode, bool]
 _KINDS: Final[tuple[_Kind, ...]] = (
     (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE, True),
     (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL, True),
@@ -263,18 +278,22 @@ class Certificates:
         self._refresh()
 
     def server_context(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
-        """The context for accepting clients, with ``mode`` for their certificates, or else nodes.
+        """Return the context for accepting clients, or for accepting nodes if ``mode`` is None.
 
-        Clients get session tickets. Each context has its own keys for these, so a session can be
-        resumed only with the same ``mode``, and only until a file changes. Nodes have to show a
-        certificate, and get no tickets: a node never reads from a connection that it has dialled.
+        ``mode`` says whether clients must present a certificate. Clients get session tickets. Each
+        context has its own ticket keys, so a session can be resumed only with the same ``mode``,
+        and only until a TLS file changes. Nodes must present a certificate. They get no tickets,
+        because a node never reads from a connection that it has dialled.
         """
         if mode is None:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
     def _loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
-        """Like ``server_context``, but reads no file: it is as new as the last call of ``alarm``."""
+        """Like ``server_context``, but without checking the files for changes.
+
+        The context is at least as recent as the last call of ``alarm``.
+        """
         return self._contexts[ssl.PROTOCOL_TLS_SERVER, mode, True]
 
     def client_context(self) -> ssl.SSLContext:
@@ -282,14 +301,15 @@ class Certificates:
         return self._context((ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False))
 
     def alarm(self, now_s: float) -> str:
-        """Why new files are not used, or why other nodes refuse this node's certificate or soon will.
+        """Describe any problem with this node's TLS files for an operator; "" if there is none.
 
-        Human-readable; "" if all is well. ``now_s`` is a Unix time.
+        It reports new files that can't be loaded, a certificate that other nodes would refuse, and
+        certificates that expire soon. ``now_s`` is a Unix time.
         """
         issuer, found = None, []
         try:
             self._refresh()
-        except CertificateError as error:  # and the old one may expire
+        except CertificateError as error:  # report it, because the old certificate may expire
             found.append(f"the old certificate is still in use: {error}")
         to_caller, to_callee = ssl.MemoryBIO(), ssl.MemoryBIO()
         caller = self.client_context().wrap_bio(to_caller, to_callee)
@@ -314,13 +334,13 @@ class Certificates:
         return "; ".join([*found, *self._ca_expiry_warnings(issuer, now_s)])
 
     def _ca_expiry_warnings(self, issuer: object, now_s: float) -> Iterator[str]:
-        """Yield a warning for each CA that expires soon. ``issuer`` signed this node's certificate.
+        """Yield a warning for each CA that expires soon.
 
-        The CAs above the issuer count as much. Any other in the file may have signed client
-        certificates. If one of those has expired, it was reported in time, and may have been
-        replaced.
+        ``issuer`` signed this node's certificate. It and the CAs above it are reported even after
+        they have expired. Any other CA in the file may have signed client certificates, and is
+        reported only until it expires, because it may have been replaced by then.
         """
-        # By name. While an authority is renewed, both of its certificates may be there.
+        # The newest certificate of each CA, by subject. During a renewal the file may hold two.
         latest = {each["subject"]: each for each in sorted(self._authorities, key=_expiry_s)}
         own: list[object] = [] if issuer in latest else [*latest]
         while issuer in latest and issuer not in own:
@@ -375,7 +395,9 @@ class Certificates:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
-        context.check_hostname = False  # nodes move, and prove by the cluster's secret who they are
+        # Host names are not checked, because nodes may move. They prove their identity with the
+        # cluster's secret.
+        context.check_hostname = False
         context.verify_mode = mode
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = int(issues_tickets)
@@ -385,7 +407,7 @@ class Certificates:
         return context
 
     def _read_authorities(self) -> list[dict[str, Any]]:
-        """All CA certificates in the files. Some may follow the node's own certificate."""
+        """Return all CA certificates in the CA file and in the node's own certificate chain."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for path in filter(None, (self._files.certificate, self._files.authority)):
             context.load_verify_locations(path)
@@ -395,7 +417,8 @@ class Certificates:
 def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
     """Give a context its certificate and key. Never asks for a passphrase on the terminal.
 
-    Without ``key`` the certificate's file has it. Raises CertificateError, which names the file and the cause.
+    If ``key`` is None, the key is read from the certificate's file. Raises CertificateError, which
+    names the file and the cause.
     """
     key = key or certificate
 
@@ -407,7 +430,7 @@ def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | Non
 
     try:
         context.load_cert_chain(certificate, key, refuse_passphrase)
-    except OSError as error:  # ssl.SSLError is one. Neither says which file it is about.
+    except OSError as error:  # includes ssl.SSLError; neither names the file
         cause = (
             _missing_pem_block(certificate, "CERTIFICATE")
             or _missing_pem_block(key, "PRIVATE KEY")

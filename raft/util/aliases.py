@@ -1,7 +1,7 @@
 """Keeps released names working after a rename: import paths, members and keyword arguments.
 
-The tables for this package are below. An old module is created when it is first imported, and looks its
-attributes up in the module that replaced it.
+The tables for this package are below. A module with an old name is created when it is first
+imported, and forwards attribute lookups to the module that replaced it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import Any, Final, TypeVar, cast
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
-# The modules of 0.6.0 that define the public names, or what it takes to wire a RaftNode.
+# The modules of version 0.6.0 that define public names or are needed to build a RaftNode, and the
+# module that replaced each.
 MOVED_MODULES: Final = {
     "raft.config": "raft.core.config",
     "raft.core": "raft.core.consensus",
@@ -41,7 +42,7 @@ MOVED_MODULES: Final = {
     "raft.waiting": "raft.requests.pending",
     "raft.witness": "raft.apply.witness",
 }
-# Names in those modules.
+# The old names in those modules, and their new names.
 RENAMED: Final[Mapping[str, str]] = {
     "ACCEPT_LOOK_S": "ACCEPT_TIMEOUT_S",
     "ANY_PROGRAM": "DEFAULT_VERSION",
@@ -93,7 +94,7 @@ RENAMED: Final[Mapping[str, str]] = {
     "with_time": "with_timestamp",
     "without_state": "encode_position_only",
 }
-# Of RaftNode.
+# The old names of RaftNode's members and keyword arguments.
 NODE_MEMBERS: Final = {
     "call_each_turn": "call_each_iteration",
     "outdate": "reject_older_than",
@@ -108,16 +109,16 @@ NODE_KEYWORDS: Final = {
     "needs_stamp": "needs_timestamp",
 }
 NODE_INIT_KEYWORDS: Final = {"on_notice": "on_app_message", "upkeep": "cron"}
-# Of Replica.
+# The old keyword arguments of Replica.
 REPLICA_KEYWORDS: Final = {"look": "query"}
-# Of PendingRequest, which RaftNode returns.
+# The old fields of PendingRequest, which RaftNode returns.
 REQUEST_FIELDS: Final = {
     **NODE_KEYWORDS,
     "last": "last_index",
     "next": "next_index",
     "ticket": "read_round",
 }
-# Of PeerListener and PeerAuth, which it takes to wire a RaftNode.
+# The old names in PeerListener and PeerAuth, which are needed to build a RaftNode.
 LISTENER_MEMBERS: Final = {"introduce": "start_accepting"}
 LISTENER_FIELDS: Final = {"on_question": "on_admin_request", "trust": "auth"}
 LISTENER_KEYWORDS: Final = {"program": "own_version", "trust": "auth"}
@@ -129,7 +130,7 @@ AUTH_MEMBERS: Final = {
 }
 AUTH_KEYWORDS: Final = {"must_prove": "require_auth"}
 BOOTSTRAP_KEYWORDS: Final = {"founder": "first_member"}
-# Of what RaftNode, NodeConfig and StateMachine return.
+# The old names in the objects that RaftNode, NodeConfig and StateMachine return.
 CONFIG_FIELDS: Final = {
     "ask_all_ticks": "startup_prevote_ticks",
     "long_bytes": "chunk_threshold_bytes",
@@ -149,15 +150,15 @@ class OldModules:
     """A finder and loader for ``sys.meta_path`` that creates the modules of earlier releases."""
 
     def __init__(self, moved: Mapping[str, str], renamed: Mapping[str, str]) -> None:
-        self._moved = moved  # the module that replaced each
-        self._renamed = renamed  # names in those modules
+        self._moved = moved  # old module name -> new module name
+        self._renamed = renamed  # old attribute name -> new attribute name
 
     def install(self) -> None:
         """Let the old import paths work."""
         sys.meta_path.append(self)
 
     def attribute(self, old_module: str, name: str) -> object:
-        """What ``old_module.name`` was. Raises AttributeError."""
+        """Return the object that was ``old_module.name``. Raises AttributeError."""
         if name.startswith("__"):
             raise AttributeError(f"module {old_module!r} has no attribute {name!r}")
         module = import_module(self._moved[old_module])
@@ -170,7 +171,11 @@ class OldModules:
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def get_code(self, name: str) -> CodeType:
-        """The code for ``python -m``, by which a running node starts its children after an upgrade of its files."""
+        """Return code that runs the replacing module, so that ``python -m <old name>`` works.
+
+        A node that is still running an old version starts its child processes by the old names,
+        even after its files were upgraded.
+        """
         source = f"import runpy; runpy.run_module({self._moved[name]!r}, run_name='__main__', alter_sys=True)"
         return compile(source, name, "exec")
 
@@ -189,9 +194,10 @@ OLD_MODULES: Final = OldModules(MOVED_MODULES, RENAMED)
 def alias_members(
     cls: type, renamed: Mapping[str, str], keywords: Mapping[str, str] | None = None
 ) -> None:
-    """Give methods and properties their old names too. The old name reaches a subclass's override.
+    """Make methods and properties of ``cls`` available under their old names too.
 
-    Under its old name, a method also accepts the old ``keywords``.
+    The old name looks up the new one on each use, so it also reaches a subclass's override. Under
+    its old name, a method also accepts the old ``keywords``.
     """
     for old, new in renamed.items():
         member = getattr(cls, new)
@@ -223,7 +229,8 @@ def _set_field(name: str, instance: object, value: object) -> None:
 def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
     """A decorator that lets a method accept the old names of its keyword arguments.
 
-    A method with a parameter ``**old_names`` gets them there, and no wrapper that would slow each call.
+    A method that has a parameter ``**old_names`` receives the old names there. It is not wrapped,
+    because a wrapper would slow down every call.
     """
     import inspect
 
@@ -244,7 +251,8 @@ def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
         for each in signature.parameters.values():
             if each.name == "old_names":
                 continue
-            # A renamed argument may come by its old name, and no required one may follow it.
+            # In the signature, a renamed parameter is optional, because it may be passed by its old
+            # name. Python then requires defaults for all positional parameters after it.
             is_optional = is_optional or each.name in renamed.values()
             lacks_default = each.default is each.empty and each.kind == each.POSITIONAL_OR_KEYWORD
             parameters.append(each.replace(default=...) if is_optional and lacks_default else each)

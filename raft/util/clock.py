@@ -3,10 +3,11 @@
 It is given to the ``PeerListener``, whose event loop keeps it, and to the state machine. Everything
 else gets it from ``RaftNode.clock``.
 
-Rule 1: a wait may end in real time, but only the clock says whether its time is up. So while a
-test's clock stands still, nothing times out.
-Rule 2: a wait for the operating system is no timer of the node: a handshake on a blocking socket,
-the end of a thread. It takes a ``RealDeadline``, and so ends whatever the clock does.
+Rule 1: a wait may return after some real time, but only this clock decides whether its deadline has
+passed. So while a test's clock stands still, nothing times out.
+Rule 2: waits for the operating system, such as a handshake on a blocking socket or the exit of a
+thread, do not use this clock. They use a ``RealDeadline``, so they end even if the clock stands
+still.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", None) or time.CLOCK_MONOTONIC_R
 
 
 def steady_ms() -> float:
-    """Milliseconds since this machine was started, its sleep included, with a fraction.
+    """Return the milliseconds since boot, including time in suspend, as a float.
 
-    Members tell each other whole milliseconds, rounded down. If this were whole too, each message
-    could drive their time ahead by one.
+    The fraction matters. Members exchange whole milliseconds, rounded down, and adopt the latest
+    time. If this clock were rounded too, each message could push the cluster time ahead by a
+    millisecond.
     """
     return time.clock_gettime_ns(_STEADY) / 1_000_000
 
@@ -43,14 +45,18 @@ class Clock:
         wall_ms: Callable[[], int] = wall_ms,
         thread_cpu_s: Callable[[], float] = time.thread_time,
     ) -> None:
-        # Fields rather than methods: each request reads ``now_s``, which is the builtin itself.
+        # These are fields and not methods, so that ``now_s``, which every request calls, is the
+        # builtin function without a wrapper.
         self.now_s = now_s  # monotonic
         self.steady_ms = steady_ms  # for leases and cluster time, which must count a suspend
         self.wall_ms = wall_ms  # for cluster time
         self.thread_cpu_s = thread_cpu_s  # does not advance while the calling thread waits
 
     def wait_until(self, deadline_s: float, wait: Callable[[float], bool]) -> bool:
-        """Call ``wait(timeout_s)``, such as ``Event.wait``, until it succeeds. False at the deadline."""
+        """Call ``wait(timeout_s)`` until it returns True, or return False at the deadline.
+
+        ``wait`` is a function such as ``Event.wait``.
+        """
         while not wait(max(0.0, deadline_s - self.now_s())):
             if self.now_s() >= deadline_s:
                 return False
@@ -61,7 +67,7 @@ REAL_CLOCK: Final = Clock()
 
 
 class RealDeadline:
-    """The end of a wait for the operating system, in real time: see rule 2."""
+    """A deadline in real time, which passes even while a test has stopped the node's clock."""
 
     def __init__(self, timeout_s: float) -> None:
         self._at_s = time.monotonic() + timeout_s

@@ -11,7 +11,8 @@ class LatencyHistogram:
 
     def reset(self) -> None:
         self.total_s = 0.0
-        # How many took less than 2**n microseconds and, but for n = 0, not less than half of that.
+        # counts[n] is the number of durations from 2**(n-1) to below 2**n microseconds. counts[0]
+        # is for those below one microsecond.
         self.counts = [0] * 64
 
     def record(self, duration_s: float, count: int = 1) -> None:

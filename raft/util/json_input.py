@@ -1,8 +1,8 @@
 """Parses untrusted JSON, with a limit on nesting.
 
-Python's json recurses, and Python 3.13 stops it only long after a thread's 1 MiB stack has
-overflowed and crashed the process. So the brackets are counted first. ``json.loads`` is for what
-this process has written itself.
+Python's JSON parser is recursive. In Python 3.13, deep nesting overflows a thread's 1 MiB stack and
+crashes the process before the recursion limit is reached. So the brackets are counted first. Use
+plain ``json.loads`` only for data that this program has written itself.
 
 No I/O.
 """
@@ -27,7 +27,7 @@ def parse_json(
         raise ValueError(f"nested more than {depth_max} deep")
     try:
         return decoder.decode(data)  # ValueError also for integers of over 4300 digits
-    except RecursionError as error:  # the caller itself stands deep in the stack
+    except RecursionError as error:  # the caller's own stack was already deep
         raise ValueError("nested too deep") from error
 
 
@@ -43,7 +43,7 @@ def _is_too_deep(text: str, depth_max: int) -> bool:
     return False
 
 
-# Strings, empty arrays, empty objects, and the brackets of all others. A string that does not end
-# is taken to the end of the text, so that no byte is looked at more than twice.
+# Matches strings, empty arrays, empty objects, and single brackets. An unterminated string matches
+# to the end of the text, so that no byte is scanned more than twice.
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|\[[ \t\n\r]*+\]|\{[ \t\n\r]*+\}|[\[\]{}]', re.DOTALL)
 _STEPS: Final = {"[": 1, "{": 1, "]": -1, "}": -1}

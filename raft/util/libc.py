@@ -1,8 +1,8 @@
 """Calls of the C library that Python lacks.
 
-Python releases the interpreter's lock around each call of socket.send and socket.recv, and then
-has to queue for it again behind all other threads. For a call that can't block, that costs far
-more than the call itself. So those call the C library with the lock held.
+Python releases the GIL around each call of socket.send and socket.recv, and then has to queue for
+it again behind all other threads. For a call that can't block, that costs far more than the call
+itself. So the non-blocking functions here call the C library directly, and keep the GIL.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ DONT_WAIT: Final = int(socket.MSG_DONTWAIT)  # an int, because every use of an I
 
 
 IS_LINUX: Final = hasattr(select, "epoll")  # otherwise it is most likely macOS
-_STEP_BYTES: Final = 2048  # a socket of macOS is writable if it has room for this much
+_STEP_BYTES: Final = 2048  # on macOS, a writable socket has room for this much
 
 
 def send_without_blocking(sock: socket.socket, data: bytes) -> int:
@@ -37,16 +37,16 @@ def send_without_blocking(sock: socket.socket, data: bytes) -> int:
 
 
 def _last_os_error() -> OSError:
-    """The exception for this thread's ``errno``, of the subclass that belongs to it."""
+    """Return the OSError, or its matching subclass, for this thread's ``errno``."""
     code = ctypes.get_errno()
     return OSError(code, os.strerror(code))
 
 
 def send_nonblocking_macos(sock: socket.socket, data: bytes | memoryview) -> int:
-    """``send_without_blocking`` for macOS, which heeds MSG_DONTWAIT only when it receives.
+    """Like ``send_without_blocking``, for macOS, which ignores MSG_DONTWAIT when sending.
 
-    A client that does not read would stop the whole process. So ask before each step whether there is
-    room for it.
+    A client that does not read would block the send, and with it the event loop. So send in small
+    steps, and poll before each step whether the socket has room for it.
     """
     writable = select.poll()
     writable.register(sock, select.POLLOUT)
@@ -89,11 +89,11 @@ class ReceiveBuffer:
 
 
 def file_system_type(path: str) -> int:
-    """The number by which Linux' ``statfs`` names the kind of file system; 0 if unknown.
+    """Return the file system type that Linux's ``statfs`` reports for ``path``; 0 if unknown.
 
-    Only for Linux: elsewhere the call writes more than there is room for here.
+    Call this only on Linux. On other systems, ``statfs`` would overflow the buffer.
     """
-    status = ctypes.create_string_buffer(512)  # struct statfs, which begins with that number
+    status = ctypes.create_string_buffer(512)  # a struct statfs; the type is its first field
     try:
         if ctypes.CDLL(None).statfs(os.fsencode(path), status) < 0:
             return 0
@@ -104,7 +104,7 @@ def file_system_type(path: str) -> int:
 
 _PR_FUTEX_HASH: Final = 78
 _PR_FUTEX_HASH_SET_SLOTS: Final = 1
-_FUTEX_SLOTS: Final = 4096  # of 64 bytes each
+_FUTEX_SLOTS: Final = 4096  # each slot takes 64 bytes
 
 
 def enlarge_futex_hash() -> None:
@@ -125,8 +125,9 @@ _SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7
 def write_back(fd: int, step_bytes: int) -> None:
     """Write a file's dirty pages to the disk in steps, so that other files' syncs get in between.
 
-    This is no sync, but leaves little for the next one. It does nothing without Linux'
-    ``sync_file_range``. Raises OSError: the kernel reports a failed write only once.
+    This does not make the file durable, but leaves little work for the next sync. It does nothing
+    on systems without Linux's ``sync_file_range``. Raises OSError, which must not be ignored,
+    because the kernel reports a failed write only once.
     """
     try:
         call = ctypes.CDLL(None, use_errno=True).sync_file_range
@@ -151,13 +152,15 @@ _RWF_DSYNC: Final = 2
 
 
 def load_durable_pwrite() -> Callable[[int, bytes, int], int] | None:
-    """A pwrite that also syncs, for Pythons without ``os.RWF_DSYNC``.
+    """Return a pwrite function that also syncs, for Python builds without ``os.RWF_DSYNC``.
 
-    None if the C library has no such call either. Other threads run while it waits.
+    Return None if the C library has no such call either. The function releases the GIL while it
+    waits.
     """
     try:
         library = ctypes.CDLL(None, use_errno=True)
-        # The first one takes 64 bits for the offset on any processor. With musl, the second one does.
+        # glibc's pwritev64v2 takes a 64-bit offset on any processor. musl lacks that name, but its
+        # pwritev2 always takes a 64-bit offset.
         call = getattr(library, "pwritev64v2", None) or library.pwritev2
     except (OSError, AttributeError):
         return None
@@ -185,7 +188,7 @@ def _load(name: str, *, has_flags: bool = True) -> Callable[..., int] | None:
     try:
         call = getattr(ctypes.PyDLL(None, use_errno=True), name)
     except (OSError, AttributeError):
-        return None  # no such library here: Python's own calls do the same, slower
+        return None  # callers fall back on Python's own, slower calls
     call.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t) + (ctypes.c_int,) * has_flags
     call.restype = ctypes.c_ssize_t
     return cast(Callable[..., int], call)

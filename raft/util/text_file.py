@@ -1,6 +1,6 @@
 """Reads small files that people edit, such as certificates.
 
-Editors on Windows may put a byte order mark before the text. It is no part of it.
+Editors on Windows may put a byte order mark before the text. This module removes it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def read_text(path: Path) -> str:
 
 
 def strip_bom(data: bytes) -> bytes:
-    """The content of a file without its byte order mark. Raises ValueError if that says UTF-16."""
+    """Return ``data`` without a UTF-8 byte order mark. Raises ValueError for a UTF-16 mark."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         raise ValueError("it is UTF-16: save it as UTF-8")
     return data.removeprefix(codecs.BOM_UTF8)
