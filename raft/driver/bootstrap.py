@@ -1,6 +1,7 @@
 """Opens or bootstraps a node's log at startup, and recovers the core from it.
 
-Nothing else uses the data directory yet. Used on the thread that starts the node.
+These functions run on the thread that starts the node, before anything else uses the data
+directory.
 """
 
 from __future__ import annotations
@@ -34,8 +35,9 @@ def open_log(
 ) -> ReplicationLog:
     """Open the write-ahead log, sized to stay at about ``log_bytes_max``.
 
-    A directory is a witness's from its first start on, or never. Raises DataDirError if it is
-    damaged, in use, or of the other kind (WitnessRoleMismatchError); or OSError.
+    Whether a directory belongs to a witness is fixed at its first start. Raises DataDirError if the
+    directory is damaged or in use, its subclass WitnessRoleMismatchError if ``is_witness`` does not
+    match, or OSError.
     """
     segment_bytes, tail_bytes = log_bytes_max // 8, log_bytes_max // 4
     if is_witness:
@@ -54,25 +56,27 @@ def open_log(
 def bootstrap_cluster(
     disk: ReplicationLog, first_member: Member, commands: Sequence[bytes] = ()
 ) -> None:
-    """Make ``first_member`` the only member of a new cluster, whatever its state lists.
+    """Write the first entries of a new cluster, whose only member is ``first_member``.
 
-    ``commands`` are the first that the state machine applies there.
+    The new membership replaces any that a restored state lists. ``commands`` follow it in the log,
+    and are the first that the state machine applies in the new cluster.
     """
-    # A restore that was interrupted may have been of a later term.
+    # An interrupted restore may have left a higher term on disk, and the term must not go back.
     term = max(1, disk.hard_state.term)
     membership = Membership((first_member,)).encode()
     contents = [(EntryKind.MEMBERSHIP, membership)]
     contents += [(entry_kind_of(command), command) for command in commands]
     first = disk.last_index + 1
     entries = [Entry(first + i, term, *content) for i, content in enumerate(contents)]
-    disk.append(HardState(term, None), entries)  # all or nothing
+    disk.append(HardState(term, None), entries)  # one append, so a crash keeps all or none
 
 
 def reconcile_log(disk: ReplicationLog, position: Snapshot) -> bool:
-    """Make the log continue from the saved state. True if it had to be emptied.
+    """Make the log continue from the saved state. Return True if it had to be emptied.
 
-    A crash while a snapshot was installed leaves the log from before, which ends too early or has
-    another entry there. Raises DataDirError if the log begins too late: what is between is lost.
+    A crash during a snapshot install leaves the old log, which may end before the state's index or
+    have a different entry there. Raises DataDirError if the log begins after the state's index,
+    because the entries in between are lost.
     """
     index = position.index
     if index + 1 < disk.first_index:
@@ -89,9 +93,9 @@ def reconcile_log(disk: ReplicationLog, position: Snapshot) -> bool:
 
 
 def reset_log_after(disk: ReplicationLog, index: int, term: int) -> None:
-    """Empty the log, to go on after the entry (index, term), which the saved state has reached."""
-    # A state may have reached a term that this server's disk has not heard of: entries that others
-    # hold on a majority are applied from memory. This server gave no vote in it.
+    """Empty the log, and continue it after the saved state's last entry (``index``, ``term``)."""
+    # The state's term may be higher than the term on disk, because committed entries are applied
+    # from memory before this server has written them. The server can't have voted in that term.
     if term > disk.hard_state.term:
         disk.append(HardState(term, None), [])
     disk.reset(index, term)

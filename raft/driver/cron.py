@@ -1,7 +1,7 @@
 """Proposes periodic commands, such as expiry, and compares the nodes' state hashes.
 
-Both tasks run ten times a second on the thread ``raft-applier``. An idle follower runs them when
-the leader requests its hash. An idle leader pauses them too, if its application allows that.
+Both tasks run ten times a second on the thread ``raft-applier``. An idle node runs them less often:
+a follower mainly when the leader requests its hash, and a leader as its application allows.
 
 The leader proposes the state machine's own commands, such as expiring keys. There may be many, so
 they come in batches. The next batch is built once the previous one is applied: so batches stay
@@ -27,9 +27,10 @@ from raft.driver.driver import Driver
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.1
-IDLE_INTERVAL_S: Final = 3.0  # at most
+IDLE_INTERVAL_S: Final = 3.0  # the longest pause between runs on an idle node
 BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
-# A follower lags if its reply to a hash check takes longer. It needs up to INTERVAL_S if it must apply first.
+# A follower counts as lagging if its reply to a hash check takes longer than this. The limit allows
+# for INTERVAL_S, which a reply may have to wait if the follower must apply entries first.
 PROMPT_REPLY_S: Final = 0.4
 
 
@@ -44,8 +45,9 @@ class Cron:
         self._core = driver.core
         self._due_commands = due_commands
         self._next_hash_check_s = 0.0
-        self._replies_due_s = math.inf  # to the last hash check
-        self._batches: Iterator[Sequence[bytes]] | None = None  # remaining; None: fetch new ones
+        self._replies_due_s = math.inf  # when the replies to the last hash check are due
+        # The batches that are still to be proposed. None means that new ones must be fetched.
+        self._batches: Iterator[Sequence[bytes]] | None = None
         # The term and index of the last entry of the batch proposed last.
         self._proposed = (0, 0)
 
@@ -67,7 +69,11 @@ class Cron:
         return pause_s if may_pause else INTERVAL_S
 
     def _has_batch_in_flight(self) -> bool:
-        """Whether a batch is proposed but not applied. After losing leadership, it may be lost."""
+        """Whether the last batch is still unapplied.
+
+        Return False if this node has lost the leadership since, because the batch may never be
+        applied.
+        """
         term, index = self._proposed
         leads_on = self._core.role is Role.LEADER and self._core.term == term
         return leads_on and self._driver.applied_index < index
@@ -86,7 +92,7 @@ class Cron:
         core = self._core
         with self._driver.core_lock:
             if core.role is Role.LEADER and self._driver.tracker.disk_space is not DiskSpace.NONE:
-                with suppress(NoLeaderError, BusyError):  # due the next time, too
+                with suppress(NoLeaderError, BusyError):  # the commands will be due again next time
                     self._proposed = core.term, core.propose(commands) + len(commands) - 1
                     return True
         return False
@@ -94,7 +100,8 @@ class Cron:
     def _run_hash_check(self) -> None:
         """Request the peers' state hashes, or reply to the leader's request."""
         driver, hash_check = self._driver, self._driver.hash_check
-        # In this order: if the requested index was applied by then, its hash is known.
+        # Read the applied index before the hash. If the requested index was applied by then, its
+        # hash is sure to exist.
         request, applied_index = hash_check.request, driver.applied_index
         hash_there = driver.machine.hash_at(request.applied_index) if request else None
         is_due = self._core.role is Role.LEADER and driver.clock.now_s() >= self._next_hash_check_s

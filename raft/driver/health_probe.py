@@ -1,7 +1,7 @@
 """Measures this node for the failure detector: its requests, its load, its disk and its links.
 
-``raft/core/failure_detector.py`` decides what follows. Runs on the thread ``raft-timer``, with the
-node's lock held.
+``raft/core/failure_detector.py`` acts on the measurements. This module runs on the thread
+``raft-timer``, with the node's lock held.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from raft.core.version import PINGS_PROTOCOL
 from raft.driver.driver import Driver
 
 LOAD_WINDOW_S: Final = 1.0
-# A process that gets this share of a core is working, not starved. It can't get much more on a
-# machine that several nodes and their clients share.
+# A process that uses this share of a core counts as busy, and not as starved of CPU time. The share
+# is low, because a process gets little more on a machine shared by several nodes and their clients.
 BUSY_SHARE: Final = 0.2
-# A node that sends this much may fill a slow link by itself, and so delay its own answers.
+# A node that sends this much also counts as busy. It may fill a slow link, which delays its
+# answers.
 BUSY_BYTES_PER_S: Final = 64 * 1024
 
 
@@ -28,12 +29,13 @@ class HealthProbe:
 
     def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._driver = driver
-        # Read it only when needed. Linux adds up the times of all threads, which takes a millisecond
-        # if there are ten thousand.
+        # Read this clock only when needed. Linux adds up the CPU times of all threads for it, which
+        # takes a millisecond with ten thousand threads.
         self._cpu_clock = cpu_clock
         self._window_start = driver.clock.now_s(), cpu_clock(), 0
         self._is_busy = False
-        # The applied index and the processor time when the present entries were first seen.
+        # While entries are being applied: the applied index, and the CPU time when it was first
+        # seen.
         self._applying: tuple[int, float] | None = None
 
     def measure_locked(self, now_s: float) -> LocalHealth:
@@ -62,7 +64,10 @@ class HealthProbe:
         )
 
     def _is_applying_long(self) -> bool:
-        """Whether one call of ``apply`` is taking long. A single call in it may then hold the GIL."""
+        """Whether the current call of ``apply`` has used much CPU time.
+
+        Such a call may hold the GIL for long, so that this node can't answer pings.
+        """
         applier = self._driver.applier
         if not applier.is_applying:
             self._applying = None

@@ -1,7 +1,8 @@
-"""``Idleness``: whether nothing happens at a node, so that its periodic work may pause.
+"""Detects that a node is idle, so that its periodic work may pause.
 
-The thread ``raft-timer`` never pauses, and judges this at each tick. So a request wakes no other
-thread, and periodic work resumes within a tick of whatever needs it. A node with any trouble is not idle.
+The thread ``raft-timer`` never pauses, and checks for idleness at each tick. So a request need not
+wake any other thread, and periodic work resumes within a tick of the event that needs it. A node
+that has any problem is never idle.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from typing import Final
 from raft.core.consensus import RaftCore
 from raft.core.ready import Role
 
-IDLE_AFTER_S: Final = 1.0  # periodic work goes on for this long, to finish what an event has begun
+# A node is idle this long after its last activity. Until then periodic work continues, to finish
+# whatever that activity has started.
+IDLE_AFTER_S: Final = 1.0
 
 
 class Idleness:
@@ -22,18 +25,23 @@ class Idleness:
         self._core = core
         self.is_idle = False
         self.on_end: list[Callable[[], None]] = []  # called with the node's lock held
-        # Whether the application's cron will have nothing to propose for so many seconds of idleness.
+        # Given a number of seconds, returns whether the application's cron will have nothing to
+        # propose for that long, provided that the node stays idle.
         self.may_pause_cron: Callable[[float], bool] = lambda _: False
         self._has_activity = False  # since the last tick
-        self._position: tuple[object, ...] = ()  # of the core at the last tick
+        # The core's term, leader and last index at the last tick.
+        self._position: tuple[object, ...] = ()
         self._active_s = 0.0  # when the node was last seen to be active
 
     def note_activity(self) -> None:
-        """Report activity that the core does not see. Any thread, with any lock held."""
+        """Report activity that the core does not see. Any thread may call this, with any lock held."""
         self._has_activity = True
 
     def update(self, now_s: float, *, has_work: bool) -> None:
-        """Judge afresh, with the node's lock held. ``has_work`` says whether the driver has any."""
+        """Recompute ``is_idle``. The caller holds the node's lock.
+
+        ``has_work`` says whether the driver has pending work or a problem.
+        """
         core = self._core
         position = core.term, core.leader_id, core.log.last_index
         if has_work or self._has_activity or position != self._position or self._is_core_active():

@@ -1,8 +1,9 @@
 """Dispatches connection events and messages from peers.
 
-The listener (``raft/transport/listener.py``) calls this on the thread ``raft-loop``, the links
-(``raft/transport/links.py``) on ``raft-peer-NAME``. Most messages go to the core. The rest go to
-other components: snapshot chunks, followers' proposals and reads, clock reports and state hashes.
+The listener (``raft/transport/listener.py``) calls this module mostly on the thread ``raft-loop``.
+The links (``raft/transport/links.py``) call it on their threads, ``raft-peer-NAME``. Most messages
+go to the core. The rest go to other components: snapshot chunks, followers' proposals and reads,
+clock reports and state hashes.
 """
 
 from __future__ import annotations
@@ -74,8 +75,8 @@ class Inbox:
         with self._driver.core_lock:
             self._links.connected[hello.sender] = hello.boot_id
             self._links.versions[hello.sender] = hello.peer_version
-            # This node may not know the peer as a member: the leader may be new, or this node. The
-            # peer must get its answers all the same.
+            # Dial the peer even if this node does not know it as a member, because it needs our
+            # replies. It may be a leader that was added recently, or this node may be new itself.
             self._driver.callbacks.append(self._links.ensure_link(peer))
             # Replies on the peer's old connection may be lost, so probe again.
             self._core.leadership.on_connected(hello.sender)
@@ -95,7 +96,8 @@ class Inbox:
             self._links.dead.discard(member_id)
             if (link := self._links.get(member_id)) is not None:
                 self._links.versions[member_id] = link.peer_version
-            # The time first, so that a candidate that has just started knows it before it wins.
+            # Send the cluster time first. A candidate that has just started then knows it before it
+            # wins.
             self._driver.send_clock_reports_locked([member_id])
             self._core.leadership.on_connected(member_id)
             self._links.put(self._core.detector.on_connected(member_id))
@@ -118,7 +120,7 @@ class Inbox:
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Process a batch of messages from one peer, at the cost of one log write and one reply.
 
-        Raises FrameError for a message that no server of ours can have sent.
+        Raises FrameError for a message that no correct server can have sent.
         """
         core = self._core
         with self._driver.core_lock:
@@ -168,7 +170,7 @@ class Inbox:
             self._driver.applier.wake_cron_locked()  # the application may propose that offset
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
-        """Take a request for a subscription, if its sender's version can't send one."""
+        """Treat a request as a subscription to commits, if its sender is too old to subscribe."""
         if self._links.version_of(request.sender).protocol < SUBSCRIPTIONS_PROTOCOL:
             self._core.leadership.subscribe(CommitSubscription(*request[:3]))
 
@@ -195,9 +197,10 @@ class Inbox:
         leads = core.role is Role.LEADER
         self._links.put(hash_check.on_report(report, core.membership, leads=leads))
         if not leads:
-            self._driver.applier.wake_cron_locked()  # which answers
+            self._driver.applier.wake_cron_locked()  # the cron sends the reply
         if hash_check.halt_reason and was_well:
-            callbacks.append(self._driver.halt_file.update)  # before any client hears of it
+            # Record the halt on disk before the callbacks that tell clients of it.
+            callbacks.append(self._driver.halt_file.update)
             core.step_down_permanently()
             self._driver.tracker.fail_all(hash_check.halt_reason)
             callbacks.append(partial(log.critical, "%s", hash_check.halt_reason))
@@ -208,7 +211,7 @@ class Inbox:
     # ---- Reads of followers (see ``raft/requests/follower_reads.py``) -----------------------------------
 
     def _on_read_index_request_locked(self, request: ReadIndexRequest) -> None:
-        """Start a read for a follower. Continues in ``_send_read_index_reply`` on raft-loop."""
+        """Start a read for a follower. When it is ready, ``_send_read_index_reply`` answers."""
         if request.term != self._core.term:
             return
         self._subscribe_older_follower_locked(request)
@@ -217,7 +220,7 @@ class Inbox:
         reader = PendingRequest(
             request.term, deadline_s, answer, needs_timestamp=request.needs_timestamp
         )
-        with suppress(RaftError):  # the follower retries, here or elsewhere
+        with suppress(RaftError):  # the follower will retry, here or at the next leader
             self._driver.tracker.read(reader, asked_by=request.sender)
 
     def _send_read_index_reply(self, request: ReadIndexRequest, reader: PendingRequest) -> None:
@@ -239,8 +242,8 @@ class Inbox:
     def on_partial_message(self, member_id: MemberId) -> None:
         """Count a partly received long message as a sign of life from this peer."""
         with self._driver.core_lock:
-            # A leader of the first protocol can't learn that this node lives, and soon steps down.
-            # So it is not waited for.
+            # A leader of protocol 1 does not understand keepalives, so it will soon step down for
+            # lack of answers. Do not reset the election timer for such a leader.
             if not self._links.version_of(
                 member_id
             ).is_protocol_1 and self._core.on_partial_message(member_id):
@@ -249,7 +252,8 @@ class Inbox:
     def _send_keepalive_locked(self) -> None:
         """Send the leader a keepalive while a long message is arriving.
 
-        There is nothing to answer yet, and a leader that gets no answers steps down.
+        This node can't answer the message before it is complete, and a leader that gets no answers
+        steps down.
         """
         if (
             self._driver.clock.now_s()
@@ -259,9 +263,9 @@ class Inbox:
             self._reply_to_legacy_chunk_locked(NO_PAYLOAD, 0)
 
     def _reply_to_legacy_chunk_locked(self, digest: bytes, size_bytes: int) -> None:
-        """Tell the leader how much of this data is here."""
+        """Tell the leader how many bytes of the data with this digest have arrived."""
         core = self._core
-        # No answer may leave before the term is on the disk. The leader asks again.
+        # No reply may be sent before the term is on disk. The leader will send the chunk again.
         if core.leader_id not in (None, core.member_id) and core.is_term_durable:
             ids = core.member_id, core.leader_id, core.term
             self._links.put([LegacyChunkReply(*ids, digest, size_bytes, size_bytes)])
@@ -269,8 +273,8 @@ class Inbox:
     def _resolve_append_reference_locked(self, reference: AppendReference) -> AppendEntries:
         """Turn an AppendReference into the AppendEntries with its data.
 
-        If the data is no longer held, only a sign of life is left of the append, and the leader is
-        told to send the data again.
+        If the data is no longer buffered, return a plain heartbeat instead, and tell the leader to
+        send the data again.
         """
         data = self._driver.legacy_chunks.get(reference.digest, self._driver.clock.now_s())
         if data is not None:

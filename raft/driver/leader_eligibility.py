@@ -1,11 +1,11 @@
 """Decides whether this node is eligible to lead.
 
-- Its disk hangs: it transfers the leadership, or steps down if that fails. Until then the followers
-  commit without it.
-- Its disk is almost full: it rejects writes that need space. If another voter has free space, it
-  transfers leadership to that one.
-- It is far behind in applying, installs a snapshot, can't apply the log, or has a corrupt state: it
-  does not campaign.
+- If its disk hangs, it transfers the leadership, or steps down if that fails. Until then the
+  followers commit without its disk.
+- If its disk is almost full, it rejects writes that need space. If another voter has free space, it
+  transfers the leadership to that voter.
+- It does not campaign while its disk hangs, it is far behind in applying, or it installs a snapshot.
+  Nor does it campaign if it can't apply the log or has a corrupt state.
 
 ``raft/storage/disk_health.py`` monitors the disk. Called by the thread ``raft-timer``, with the
 node's lock held.
@@ -24,7 +24,8 @@ from raft.requests.tracker import APPLY_LAG_MAX
 
 log = logging.getLogger(__name__)
 
-# A voter that did not take over is asked again only after this: writes are held up meanwhile.
+# The pause after a leadership transfer for lack of disk space, before another is tried. Each
+# attempt holds up writes.
 TRANSFER_RETRY_S: Final = 10.0
 
 
@@ -38,7 +39,10 @@ class LeaderEligibility:
         self._next_transfer_s = 0.0  # when another voter may be asked to lead again
 
     def on_disk_space_change(self) -> None:
-        """Act on it before the next tick. Called by ``raft-log-writer``, without the lock."""
+        """React to a change in free disk space without waiting for the next tick.
+
+        The thread ``raft-log-writer`` calls this, without the lock.
+        """
         with self._driver.core_lock:
             self.tick_locked(0)
 
@@ -51,7 +55,8 @@ class LeaderEligibility:
         core.disk_space = disk_health.disk_space
         self._transfer_if_disk_full_locked()
         self._update_disk_space_locked()
-        # A leader with much to apply would keep its clients waiting for that.
+        # A node with much to apply should not lead, because its clients would have to wait for
+        # that.
         is_behind = core.log.commit_index - applier.applied_index > APPLY_LAG_MAX
         core.may_campaign = not (
             disk_health.is_hung
@@ -77,7 +82,8 @@ class LeaderEligibility:
     def _update_disk_space_locked(self) -> None:
         core, tracker = self._core, self._driver.tracker
         refused = tracker.disk_space_alarm
-        # During a transfer, writes are held instead, and the next leader has space.
+        # Do not start rejecting writes during a transfer. They wait for the next leader, which has
+        # space.
         if core.leadership.transferee is None:
             tracker.disk_space = (
                 core.leadership.effective_disk_space(core.disk_space)
@@ -99,7 +105,7 @@ class LeaderEligibility:
         try:
             core.transfer_leadership_to(*voters, lagging=self._driver.lagging_voters_locked())
         except BusyError:
-            return  # not yet, or not now
+            return  # no transfer is possible now; the next tick tries again
         self._next_transfer_s = self._driver.clock.now_s() + TRANSFER_RETRY_S
         transferee = core.leadership.transferee or ""
         member = core.membership.get(transferee)

@@ -23,12 +23,13 @@ from typing import Final
 
 from raft.core.messages import DIGEST_BYTES, LegacyChunk
 
-# The most that a follower holds. A leader sends less than that ahead at a time.
+# The most data that a follower buffers. A leader sends less than this ahead of its entries.
 HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-# A follower forgets data whose entry does not come within this: its leader is gone, or gave it up.
+# A follower drops data if its entry does not arrive within this time. The leader has then failed or
+# abandoned the write.
 HELD_S_MAX: Final = 30.0
-# After the entry has come, it keeps the data a little longer, in case the answer to the leader is
-# lost.
+# After the entry has arrived, the data is kept this much longer. If the reply is lost, the leader
+# sends the reference again.
 HELD_AFTER_S: Final = 3.0
 
 
@@ -38,7 +39,7 @@ class _BufferedPayload:
 
     size_bytes: int
     until_s: float
-    buffer: BytesIO = field(default_factory=BytesIO)  # it gives its bytes without copying them
+    buffer: BytesIO = field(default_factory=BytesIO)  # getvalue() returns the bytes without a copy
     # Updated with each chunk. Hashing everything at the end would take a tenth of a second.
     hash: blake2b = field(default_factory=lambda: blake2b(digest_size=DIGEST_BYTES))
 
@@ -48,7 +49,7 @@ class LegacyChunkBuffer:
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        # By digest; the one that grew last is at the end.
+        # The buffered data by digest, the most recently extended last.
         self._held: dict[bytes, _BufferedPayload] = {}
 
     def add(self, chunk: LegacyChunk, now_s: float) -> int:

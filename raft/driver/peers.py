@@ -27,13 +27,14 @@ class Peers:
         self._commit_subscriber, self._loop = driver.tracker.commit_subscriber, driver.loop
 
     def expect_commits(self) -> None:
-        """Have the leader, whichever it is, send each commit at once: somebody waits for one here.
+        """Ask the leader to send each commit at once, because a client of this node waits for one.
 
-        Call it when a wait begins, and at least twice a second while it lasts. This node's own reads
-        and writes don't need it. It is cheap and takes no lock, so it may be called with any held.
+        Call this when a wait begins, and at least twice a second while it lasts. This node's own
+        reads and writes don't need it. It is cheap and takes no lock, so the caller may hold any
+        lock.
         """
         if self._commit_subscriber.expect_commits():
-            self._loop.wake()  # continues in ``RequestTracker.flush_writes``
+            self._loop.wake()  # ``RequestTracker.flush_writes`` sends the subscription
 
     def is_alive(self, member_id: MemberId, *, except_boot_id: str = "") -> bool:
         """Whether this member's process is known to run.
@@ -53,11 +54,14 @@ class Peers:
             return self._links.is_process_running(member_id, boot_id)
 
     def probe_address(self, there: Member) -> Hello | Refused | None:
-        """Find out which node listens at this member's peer port; see ``raft.transport.admin_requests``."""
+        """Find out which node listens at this member's peer port.
+
+        See ``raft.transport.admin_requests``.
+        """
         return probe_address(self._identity, self._boot_id, self._version, there, self._auth)
 
     def connect_to(self, peer: Member) -> None:
-        """Dial this member at its discovered address, whatever the log says."""
+        """Dial this member at the address in ``peer``, even if the membership lists another."""
         with self._lock:
             dial = self._links.ensure_link(peer)
         dial()
@@ -65,8 +69,9 @@ class Peers:
     def broadcast(self, data: bytes, *, level: int = 0, defer: bool = False) -> None:
         """Send an app message to every linked node, in call order. It may be lost.
 
-        Nodes below ``level`` do not get it, nor does the witness. Takes no lock, so it may be
-        called with any held. With ``defer`` the message may wait for ``flush``.
+        Nodes whose application level is below ``level`` do not get it, nor does the witness. With
+        ``defer``, the message may stay queued until ``flush``. This method does not take the node's
+        lock, so the caller may hold it.
         """
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
@@ -83,14 +88,17 @@ class Peers:
 
     @property
     def message_gaps(self) -> Mapping[MemberId, int]:
-        """For each node, how often it may have missed broadcasts. Grows when delivery resumes."""
+        """For each node, how often it may have missed broadcasts.
+
+        The count grows when a message is dropped for a slow peer, and when a link comes up.
+        """
         return {member_id: link.gaps_count for member_id, link in list(self._links.items())}
 
     def other_nodes(self) -> dict[MemberId, str]:
         """The other nodes' names by member id, except the witness and nodes known to be dead.
 
-        A node that has just joined learns its fellow members with the log. By then they have
-        dialled it.
+        Linked peers are included as well as members. A node that has just joined learns the
+        membership only from the log, but the other members have dialled it before that.
         """
         known = {member.member_id: member.node_id for member in self._core.membership.members}
         known |= {member_id: link.peer.node_id for member_id, link in list(self._links.items())}
@@ -102,7 +110,11 @@ class Peers:
         }
 
     def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
-        """Send an app message to one node. False if it is not connected both ways, or below ``level``."""
+        """Send an app message to one node.
+
+        Return False if the node is not connected in both directions, or its level is below
+        ``level``.
+        """
         link = self._links.get(member_id)
         can_answer = link is not None and link.is_up and member_id in self._links.connected
         if link is None or not can_answer or link.peer_version.level < level:
@@ -111,7 +123,10 @@ class Peers:
         return True
 
     def has_backlog(self, member_id: MemberId) -> bool:
-        """Whether many app messages wait for this node. More could crowd out the broadcasts."""
+        """Whether many app messages are queued for this node.
+
+        Sending more could fill the queue, so that broadcasts are dropped.
+        """
         link = self._links.get(member_id)
         return link is not None and link.has_app_backlog
 

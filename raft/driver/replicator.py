@@ -36,9 +36,10 @@ class Replicator:
     ) -> None:
         """``submit_task(call)`` runs ``call`` on the thread ``snapshot-transfer``.
 
-        ``on_snapshot_due(member_id, match_index)`` is called if the log lacks what one needs.
+        ``on_snapshot_due(member_id, match_index)`` is called when a follower needs entries that
+        have been compacted.
         """
-        self._core_lock = core_lock  # the driver's
+        self._core_lock = core_lock  # the driver's ``core_lock``
         self._core = core
         self._disk = disk
         self._links = links

@@ -3,8 +3,8 @@
 The core counts time in ticks of 10 ms, which drive heartbeats and elections. This thread delivers
 the ticks, several at a time when idle, and runs everything else that is triggered by time.
 
-Rule: it blocks on nothing but the clock. If the event loop is stuck, no replies are read, and a
-leader steps down here.
+Rule: this thread never waits for a disk, a peer or the event loop. So if the event loop is stuck
+and no replies are read, this thread still makes a leader step down.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ log = logging.getLogger(__name__)
 
 # When idle, the core is ticked at least this many times per heartbeat interval.
 IDLE_TICKS_PER_HEARTBEAT: Final = 5
-# An idle node checks its health after this long, which the failure detector must not take for a stall.
+# An idle node checks its health at this interval. It must be short enough that the failure detector
+# does not mistake the gap for a stall.
 IDLE_MONITOR_S: Final = 0.35
 assert 1000 * (IDLE_MONITOR_S + PING_TICKS * TICK_S) < STALL_MS
 _is_up: Final = attrgetter("is_up")
@@ -46,9 +47,9 @@ class Ticker:
         self._idle_sleep_s = max(
             TICK_S, driver.config.heartbeat_interval_s / IDLE_TICKS_PER_HEARTBEAT
         )
-        self._next_monitor_s = 0.0  # if the node stays idle
+        self._next_monitor_s = 0.0  # when an idle node next checks its health
         self._next_clock_s = 0.0  # when the next clock reports are due
-        self._clock_is_wrong = False  # as was logged
+        self._clock_is_wrong = False  # whether the last log message reported a clock skew
 
     def run(self) -> None:
         """Tick until the node stops."""
@@ -60,7 +61,8 @@ class Ticker:
                 leader_id = self._core.leader_id
                 driver.leader_changed.wait(self._sleep_s_locked())
                 if self._core.leader_id != leader_id:
-                    # The time that has passed counts for nothing that begins now.
+                    # Discard the time slept so far. It must not count against the new leader's
+                    # timers.
                     last_s = driver.clock.now_s()
                     self._update_idleness_locked(last_s)
             driver.loop.replace_thread_if_blocked()
@@ -80,7 +82,8 @@ class Ticker:
             needs_loop = self._needs_loop_locked()
         if needs_loop:
             driver.loop.wake()
-        for link in links:  # not left to the event loop, which may be in long work
+        # Send here and not on the event loop, which may be busy for a long time.
+        for link in links:
             link.send()
 
     def _update_idleness_locked(self, now_s: float) -> None:
@@ -97,7 +100,10 @@ class Ticker:
         driver.idleness.update(now_s, has_work=has_work)
 
     def _needs_loop_locked(self) -> bool:
-        """Whether a tick may have made work for the event loop. If idle, that is a heartbeat."""
+        """Whether the tick may have created work for the event loop.
+
+        On an idle node, the usual such work is a heartbeat to send.
+        """
         driver, core = self._driver, self._core
         if not driver.idleness.is_idle or driver.callbacks or core.has_ready:
             return True
@@ -107,20 +113,23 @@ class Ticker:
         )
 
     def _sleep_s_locked(self) -> float:
-        """One tick during an election or a transfer, or while a read may have to ask again."""
+        """Return how long the timer thread may sleep.
+
+        It sleeps only one tick during an election or a transfer, and while a read may need a retry.
+        """
         driver, core = self._driver, self._core
         is_led = core.leader_id is not None and core.leadership.transferee is None
         if not is_led or driver.tracker.reads.waiting:
             return TICK_S
-        # A write needs the timer soon only if the event loop blocks on it.
+        # With writes pending, wake up often enough to replace an event loop that blocks on one.
         return min(
             self._idle_sleep_s, PING_TICKS * TICK_S if driver.tracker.is_empty else STEP_S_MAX
         )
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
         driver, core = self._driver, self._core
-        # A follower whose own disk is slow has no reason to doubt its leader: the thread that
-        # writes is the one that would read what the leader has sent.
+        # A follower's election timer stands still while it writes its log. Its own slow disk is no
+        # reason to doubt the leader, and it could not send vote requests before the write ends.
         if core.role is Role.LEADER or not core.is_writing:
             for _ in range(ticks):
                 core.tick()
@@ -136,20 +145,26 @@ class Ticker:
         driver.after_change_locked()
 
     def _monitor_locked(self, ticks: int, now_s: float) -> None:
-        """Check the peers, the disk and the requests. The ticks that an idle node skips time nothing."""
+        """Check the peers, the disk and the pending requests.
+
+        An idle node skips most of these calls. The skipped ticks are not made up for, because no
+        timeout is running then.
+        """
         driver, core = self._driver, self._core
         core.check_invariants()
         core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
-        if driver.machine.parts.progress():  # the tracker times a chunked write that has stalled
+        # Stay active while a chunked write is incomplete, so that the tracker can time it out.
+        if driver.machine.parts.progress():
             driver.idleness.note_activity()
         self._eligibility.tick_locked(ticks)
         driver.legacy_chunks.evict_expired(now_s)
         driver.after_change_locked()
         driver.tracker.tick(ticks, now_s)
-        # A removed member keeps its link until it has heard of that, and is gone.
+        # Keep the link to a removed member until it has learned of its removal and has
+        # disconnected.
         needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
         driver.callbacks.extend(driver.links.remove_unneeded(core.membership, needed))
-        # The system may have had no thread left for a link when it was made.
+        # Retry the links whose thread could not be started when they were created.
         driver.callbacks.extend(link.start for link in driver.links.values() if not link.is_started)
         driver.callbacks.extend(partial(log.warning, "%s", text) for text in core.take_log_events())
 

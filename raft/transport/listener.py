@@ -343,9 +343,8 @@ class PeerListener:
     def _serve_admin_request(self, sock: socket.socket, me: Hello) -> None:
         try:
             request = receive_admin_frame(sock, FrameType.ADMIN_REQUEST, self._handshake_timeout_s)
-        # the caller has hung up
         except ConnectionError:
-            return  # it has hung up
+            return  # the caller has hung up
         sock.sendall(
             encode_admin_frame(FrameType.ADMIN_REPLY, me.ids, self.on_admin_request(request))
         )
