@@ -7,12 +7,15 @@ Rule 1: an entry is compacted only when a durable state holds its effect (paper 
 Rule 2: a received snapshot is complete, verified and durable before the core learns of it and the
 log is emptied. A crash between any two steps leaves a state and a log that can be reconciled
 (``raft.driver.bootstrap.reconcile_log``).
-Rule 3: a transfer may be interrupted anywhere. A duplicate chunk is answered with the bytes
-received so far. If one is missing, both sides start over.
-Rule 4: each side gives a transfer up only when the other one is silent. To install a large state
-may take minutes, so the follower goes on answering meanwhile.
+Rule 3: a transfer may be interrupted anywhere. A chunk at the wrong offset is answered with the
+number of bytes received so far. If the follower no longer has the transfer, both sides start over.
+Rule 4: each side gives a transfer up only when the other one is silent. Installing a large state
+may take minutes, so the follower keeps answering resent chunks meanwhile.
 
-The driver (``raft/driver/driver.py``) calls this, and is called back through ``SnapshotHost``.
+Entries that the log keeps only because a follower still needs them are called *pinned*.
+
+The driver (``raft/driver/driver.py``) calls this module, and is called back through
+``SnapshotHost``.
 """
 
 from __future__ import annotations
@@ -44,28 +47,31 @@ CHUNK_BYTES: Final = 256 * 1024
 # After this long the state is saved even if the log is short, so that a restart has little to
 # apply.
 SAVE_INTERVAL_S: Final = 60.0
-# On an almost full disk it is saved this often: only a save frees the space of what was deleted.
+# On an almost full disk the state is saved this often, because only a save frees the space of
+# deleted data.
 FULL_DISK_SAVE_INTERVAL_S: Final = 1.0
-# Jitter: each save comes after a random fraction, at least this, of that interval or of the log
-# size that triggers it. Otherwise nodes would save simultaneously, and no majority would be free to
-# serve clients.
+# Each save comes after a random fraction, between this value and 1, of the interval or log size
+# that triggers it. Without that jitter the nodes would save at the same time, and no majority would
+# be free to serve clients.
 SAVE_SHARE_MIN: Final = 0.5
 POLL_S: Final = 0.5
 RESEND_S: Final = 3.0
 RETRY_S: Final = 5.0
-# After this much silence a transfer is given up. The leader frees its copy of the state and the log
-# behind it, the follower what it has received.
+# A transfer is given up after this much silence. The leader then frees its copy of the state and
+# the entries kept for the follower, and the follower deletes what it has received.
 TRANSFER_TIMEOUT_S: Final = 120.0
-# The log retains what a live follower needs next, also while it receives a snapshot; otherwise it
-# would soon need another. For this the log may grow to PINNED_FACTOR times its usual size or, with
-# enough free disk, as many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a
-# short log, and a large snapshot takes long to send.
+# The log keeps the entries that a live follower needs next, even while the follower receives a
+# snapshot. Otherwise it would soon need another snapshot. For this the log may grow to
+# PINNED_FACTOR times its usual size. With enough free disk, it may grow to PINNED_FACTOR times the
+# larger of the last snapshot and PINNED_BYTES_MIN, because a large snapshot takes long to send, and
+# just two large commands can fill a short log.
 PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
-PINNED_AFTER_S: Final = 10.0  # for a follower that has just installed a snapshot
-# Each is a copy of the state on this node's disk.
+# How long the entries after a snapshot are kept once a follower has installed that snapshot.
+PINNED_AFTER_S: Final = 10.0
+# The limit on concurrent outgoing transfers. Each needs a copy of the state on this node's disk.
 TRANSFERS_MAX: Final = 2
-# More entries are not kept for slow followers, however small they are: to apply this many takes
-# seconds, and a snapshot is no slower.
+# Compaction keeps at most this many of the newest entries for slow followers, however small they
+# are. Applying that many takes seconds, so a snapshot would be no slower.
 TAIL_ENTRIES_MAX: Final = 200_000
 # On a disk that is running out of space, the log takes a quarter of what is free, but at least an
 # eighth of its usual size.
@@ -80,7 +86,7 @@ class SnapshotHost(Protocol):
 
     @property
     def is_state_corrupt(self) -> bool:
-        """Whether this node's state differs from the others': then it must not be saved."""
+        """Whether the state must not be saved, because it differs or the node has failed."""
 
     @property
     def is_disk_almost_full(self) -> bool:
@@ -91,19 +97,28 @@ class SnapshotHost(Protocol):
         """The last entry that the state machine has applied."""
 
     def begin_save(self) -> tuple[int, Callable[[], None]]:
-        """The applied index, and a function that saves the state as it is there."""
+        """Capture the state. Return its applied index, and a function that saves it."""
 
     def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
-        """The position to send instead of the state at ``index``, if this follower is the witness."""
+        """If this follower is the witness, return the log position to send it instead of a state.
+
+        Return None for any other follower. ``index`` is that of the last saved state.
+        """
 
     def live_match_indexes(self) -> list[int]:
-        """The match index of each follower that is connected and answers; none unless this node leads."""
+        """Return the match index of each follower that is connected and answers.
+
+        The list is empty unless this node leads.
+        """
 
     def compact_log(self, index: int) -> None:
         """Drop the entries before ``index``, on disk and in the core."""
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        """Report that this follower installed the snapshot at ``index``; None: the transfer failed."""
+        """Report that this follower has installed the snapshot at ``index``.
+
+        An ``index`` of None means that the transfer failed.
+        """
 
     def post(self, message: Message) -> None:
         """Send this message. It may be lost."""
@@ -116,7 +131,7 @@ class SnapshotHost(Protocol):
     def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
         """Call ``replace_state``, which replaces this node's state with a received snapshot.
 
-        If this node has got as far by itself, do nothing and return False.
+        If this node has already applied the snapshot's index, do nothing and return False.
         """
 
 
@@ -129,10 +144,11 @@ class _OutgoingTransfer:
     snapshot_id: int
     began_s: float
     sent_s: float
-    # Since the follower last answered. Its silence is counted in these, not by the clock: a follower
-    # that installs speaks only when asked, and nobody asks while state-flusher copies or saves.
+    # How often a chunk was resent since the follower last answered. Silence is measured in resends
+    # and not in time. A follower that is installing answers only when it gets a chunk, and nothing
+    # is resent while state-flusher is busy copying or saving the state.
     resends_count: int = 0
-    offset: int = 0  # the follower has everything before this
+    offset: int = 0  # the follower has all bytes before this offset
 
 
 @dataclass
@@ -171,17 +187,18 @@ class Snapshotter:
         # node's lock is held.
         self._lock = threading.Lock()
         self._due = threading.Condition(self._lock)
-        self._term = 0  # of this node's leadership; 0: it does not lead
+        self._term = 0  # the term that this node leads; 0 if it does not lead
         self._wanted: set[MemberId] = set()  # followers whose transfer has not begun
-        self._begun_s: dict[MemberId, float] = {}  # when they were last sent one
+        self._begun_s: dict[MemberId, float] = {}  # when each follower's last transfer began
         self._outgoing: dict[MemberId, _OutgoingTransfer] = {}
-        self._finished: list[_OutgoingTransfer] = []  # whose files are to be closed
-        # The followers that have installed a state: its index, and when they did.
+        self._finished: list[_OutgoingTransfer] = []  # ended transfers whose readers are still open
+        # For each follower that has installed a snapshot: the snapshot's index, and the time.
         self._installed: dict[MemberId, tuple[int, float]] = {}
         self._snapshot_bytes = 0  # the size of the last snapshot that was sent
-        self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
+        # For each follower: when it last needed another snapshot right after installing one.
+        self._behind_s: dict[MemberId, float] = {}
         self._incoming: _IncomingTransfer | None = None
-        self._is_woken = False  # state-flusher does not sleep before its next check
+        self._is_woken = False  # if True, state-flusher skips its next sleep
         self._stopping = False
         # Tasks that snapshot-transfer runs in order; None stops it.
         self.transfer_tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -192,14 +209,17 @@ class Snapshotter:
         self._saved_s = self._clock.now_s()
         self._saved_log_bytes = 0  # the size of the log after the last save
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
-        self._is_log_pinned = False  # entries that the last save covers are kept for a follower
+        self._is_log_pinned = False  # the log keeps saved entries for a follower
         self.alarm = ""  # why the state can't be saved; "" if it can
         self.install_alarm = ""  # why the last snapshot was not installed; "" if it was
 
     # ---- Any thread, any lock held -------------------------------------------------------------
 
     def set_leader_term(self, term: int) -> None:
-        """Set the term in which this node leads; 0: none. A change cancels outgoing transfers."""
+        """Set the term that this node leads, or 0 if it does not lead.
+
+        A change cancels all outgoing transfers.
+        """
         with self._lock:
             if term != self._term:
                 self._term = term
@@ -211,7 +231,7 @@ class Snapshotter:
                 self._due.notify()
 
     def wake(self) -> None:
-        """Have state-flusher check at once whether a save is due, or after the save in progress."""
+        """Make state-flusher check whether a save is due, as soon as it is free."""
         with self._lock:
             self._is_woken = True
             self._due.notify()
@@ -242,7 +262,7 @@ class Snapshotter:
             return waiting | sent
 
     def resend(self, member_id: MemberId) -> None:
-        """Send the last chunk to this follower again: it may have been lost with a connection."""
+        """Resend the current chunk to this follower, because it may have been lost."""
         self.transfer_tasks.put(partial(self._resend, member_id))
 
     # ---- Thread snapshot-transfer ----------------------------------------------------------------
@@ -263,7 +283,7 @@ class Snapshotter:
         outgoing.sent_s = self._clock.now_s()
         try:
             data = outgoing.reader.read(outgoing.offset, CHUNK_BYTES)
-        except OSError as error:  # closed: the transfer is over
+        except OSError as error:  # the reader is closed if the transfer has ended
             log.debug("snapshot not sent: %s", error)
             return
         self._host.post(
@@ -287,15 +307,15 @@ class Snapshotter:
             outgoing.resends_count = 0
             index = None
             if reply.outcome is SnapshotOutcome.INSTALLED:
-                # Record it before the transfer ends, so that _compact_log keeps the following
-                # entries.
+                # Record the install before removing the transfer, so that _compact_log keeps the
+                # entries after the snapshot throughout.
                 index = outgoing.reader.index
                 self._installed[reply.sender] = (index, self._clock.now_s())
             if reply.outcome is not SnapshotOutcome.MORE:
                 self._finished.append(self._outgoing.pop(reply.sender))
                 self._due.notify()
         if reply.outcome is SnapshotOutcome.MORE:
-            # If the answer is an old one, its follower has been sent more already.
+            # Ignore a reply that reports no progress. The next chunk has already been sent.
             if outgoing.offset < reply.received_bytes <= outgoing.reader.size_bytes:
                 outgoing.offset = reply.received_bytes
                 self._send_chunk(outgoing, reply.term)
@@ -317,9 +337,9 @@ class Snapshotter:
         return incoming is not None and incoming.is_complete
 
     def left_behind(self, membership: Membership) -> tuple[str, ...]:
-        """The names of members that needed a state again soon after they had installed one.
+        """Return the names of members that needed another snapshot soon after installing one.
 
-        The log is too short for them. Any lock may be held.
+        The log is too short for them to catch up. The caller may hold the node's lock.
         """
         latest_s = self._clock.now_s() - BEHIND_S
         with self._lock:
@@ -332,7 +352,8 @@ class Snapshotter:
             incoming = self._incoming
             is_installing = incoming is not None and incoming.is_complete
         if incoming is not None and is_installing:
-            # A chunk of another transfer gets no answer, so that it is sent again.
+            # While installing, answer only chunks of the same transfer. A chunk of another transfer
+            # is ignored, and the leader will resend it later.
             if incoming.last_chunk.snapshot_id == chunk.snapshot_id:
                 self._host.reply_to_snapshot_chunk(
                     chunk, incoming.writer.received_bytes, SnapshotOutcome.MORE
@@ -365,8 +386,9 @@ class Snapshotter:
             is_whole = chunk.is_last
         with self._lock:
             self._incoming = incoming
-            # Only now: state-flusher could otherwise install it before _incoming is set, and then
-            # would find it here once more.
+            # Mark the transfer complete only together with setting _incoming. Otherwise
+            # state-flusher could install it and clear _incoming first, and would then find it
+            # again.
             incoming.is_complete = is_whole
             if is_whole:
                 self._due.notify()
@@ -426,13 +448,13 @@ class Snapshotter:
         self.save()
 
     def _check_log_files_exist(self) -> None:
-        """Raise DataFilesDeletedError if the log was deleted: what is written to it would be lost."""
+        """Raise DataFilesDeletedError if a file of the log was deleted, as writes would be lost."""
         if path := self._disk.missing_file():
             raise DataFilesDeletedError(path)
 
     def _startable_transfers_locked(self) -> list[MemberId]:
-        # If a follower refuses a snapshot, because its disk is full perhaps, the next one has to
-        # wait: each takes a copy of the state.
+        # Wait RETRY_S between transfers to one follower. It may keep refusing them, for example
+        # because its disk is full, and each attempt makes a copy of the state.
         latest_s = self._clock.now_s() - RETRY_S
         ready = [m for m in self._wanted if self._begun_s.get(m, latest_s) <= latest_s]
         return ready[: TRANSFERS_MAX - len(self._outgoing)]
@@ -449,7 +471,8 @@ class Snapshotter:
             return True
         if (growth_bytes := self._disk.size_bytes - self._saved_log_bytes) > 0:
             log_bytes = self._save_share * self._affordable_log_bytes() / 2
-            # Chunks would only move from the log into the state, and be gone soon after.
+            # The chunks of incomplete long commands do not count as growth. A save would only move
+            # them from the log into the state, where they are needed only briefly.
             if growth_bytes > log_bytes + sum(self._machine.parts.progress().values()):
                 return True
         interval_s = self._save_share * SAVE_INTERVAL_S
@@ -458,12 +481,13 @@ class Snapshotter:
         return self._clock.now_s() - self._saved_s > interval_s
 
     def _affordable_log_bytes(self) -> int:
-        """The size that the log may have now: less than usual if the disk is running out of space.
+        """Return the size that the log may have now, which is less if disk space is short.
 
-        Deletions are logged too. If they took the last of the space, nothing could free any.
+        Deletions are logged too. If the log took the last free space, nothing could free any.
         """
         free_bytes = self._disk.bytes_free()
-        if free_bytes >= DISK_WARNING_BYTES or self._disk.is_witness:  # whose log is all it has
+        # A witness never shortens its log, because the log is all the data that it has.
+        if free_bytes >= DISK_WARNING_BYTES or self._disk.is_witness:
             return self._log_bytes_max
         shortest_bytes = self._log_bytes_max // SHORT_LOG_DIVISOR
         return min(self._log_bytes_max, max(shortest_bytes, free_bytes // FREE_SPACE_DIVISOR))
@@ -492,7 +516,7 @@ class Snapshotter:
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
 
     def _compact_unpinned_entries(self) -> None:
-        """Drop the entries that followers have received since the last save."""
+        """Drop the entries that were kept for followers which no longer need them."""
         with self._saving:
             size_bytes = self._disk.size_bytes
             self._compact_log()
