@@ -26,7 +26,7 @@ class CommitProgress(NamedTuple):
 
     term: int  # the current term
     committed_term: int  # the term of the last committed entry
-    # The last committed index of each requested term. Terms that the log does not have are left out.
+    # The last committed index of each requested term. Terms that the log lacks are left out.
     last_indexes: dict[int, int]
 
 

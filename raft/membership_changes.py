@@ -98,7 +98,7 @@ class MembershipChanger:
             failure = parse_json(answer)
         except ConnectionRefusedError as error:
             raise NoLeaderError(f"the leader {leader.node_id} has exited; try again") from error
-        except PeerAuthError as error:  # while the secret is being changed
+        except PeerAuthError as error:  # can happen while the secret is being changed
             raise NotLeaderError(leader) from error
         except (OSError, FrameError, ValueError) as error:
             text = f"the leader {leader.node_id} did not answer ({error}); it is safe to ask again"

@@ -189,7 +189,7 @@ class Replica:
             self._listener.start_accepting(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
-        """Reopen the log after writing to it, because a node starts from what was read at opening."""
+        """Reopen the log after writing to it, because a node starts from what opening read."""
         self._disk.close()
         self._disk = self._open_log()
 
@@ -207,7 +207,7 @@ class Replica:
                 return
             assert self._disk.identity is not None
             self._disk.save_identity(self._disk.identity._replace(cluster_id=cluster_id))
-            self._reopen_log()  # the bootstrap has written to it
+            self._reopen_log()  # a bootstrap may have appended entries
             self._start()
 
     def _start(self) -> None:

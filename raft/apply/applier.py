@@ -268,8 +268,7 @@ class Applier:
         return self.is_aborted or (self._stopping and not self._is_taken)
 
     def _await_overdue_save(self) -> None:
-        """Give an overdue save the time to begin, if the state machine is holding entries back for
-        it.
+        """Let an overdue save begin, if the state machine is holding entries back for it.
 
         A save can begin only while no thread owns the state machine.
         """

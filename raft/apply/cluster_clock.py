@@ -37,7 +37,7 @@ SKEW_WARNING_S: Final = 5
 class _PeerClock(NamedTuple):
     """The latest report of a member."""
 
-    wall_ms: float  # its wall clock minus our steady clock
+    wall_ms: float  # the member's wall clock minus our steady clock
     # The member's wall clock minus cluster time. None if the member was not synchronized.
     offset_ms: int | None
 

@@ -423,7 +423,8 @@ class RaftCore:
         else:
             self._set_role(Role.CANDIDATE)
             self.term += 1
-            self.voted_for = self.member_id  # counted in ``advance``, when it is on disk
+            # The own vote is counted only in ``advance``, once it is on disk.
+            self.voted_for = self.member_id
             # Unlike a vote for another server, a vote for itself does not reset the election timer.
             # If messages are slow and bursty, two candidates would otherwise restart their timers
             # together and split the vote again and again.

@@ -172,7 +172,9 @@ class FailureDetector:
             interval_ticks = self._core.config.heartbeat_ticks if any(view) else math.inf
         if view == self._sent_view and self._ticks_since_ping < interval_ticks:
             if not self.is_active:
-                self._judge()  # let the findings expire, and follow the peers' reports
+                # An idle server sends no pings, but must still expire old findings and use new
+                # reports.
+                self._judge()
             return []
         self._sent_view = view
         return self.pings()
@@ -219,7 +221,7 @@ class FailureDetector:
         return [self._report(member_id, self.now_ms, is_answer=False)] if is_lost else []
 
     def on_partial_message(self, member_id: MemberId) -> None:
-        """Count part of a long message as a sign of life. A ping's answer may be queued behind it."""
+        """Count part of a long message as a sign of life. A ping's answer may be behind it."""
         if member_id in self.peers:
             self.peers[member_id].silent_ticks = self.peers[member_id].unheard_ticks = 0
         if member_id == self.leader_id:

@@ -245,7 +245,7 @@ class Leadership:
         self.progress: dict[MemberId, Progress] = {}
         self._voters: list[Progress] = []  # the progress of the other voters
         self._has_vote = False  # False if this leader has removed itself
-        self.now_ticks = 0  # since this leadership began
+        self.now_ticks = 0  # ticks since this leadership began
         self.round = 0  # the newest heartbeat round that has begun
         # When the last round to all followers began, and the value of ``round`` at the last tick.
         self._round_began_ticks = 0
@@ -312,7 +312,7 @@ class Leadership:
                 self.has_awaited_commit = True
 
     def subscribe(self, subscription: CommitSubscription) -> None:
-        """Send every commit without delay to the subscribed followers, until the subscription ends."""
+        """Send every commit at once to the subscribed followers, until the subscription ends."""
         for member_id, progress in self.progress.items():
             if subscription.is_for_all or member_id == subscription.sender:
                 progress.awaited_index = math.inf
@@ -362,7 +362,8 @@ class Leadership:
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
                 continue
             if match_before < progress.match_index < membership_index:
-                self._extend_non_member_deadline(member_id)  # it is far behind, but gets closer
+                # The server is still behind but making progress, so give it more time.
+                self._extend_non_member_deadline(member_id)
             else:
                 del self._non_members[member_id], self.progress[member_id]
 

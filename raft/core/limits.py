@@ -41,6 +41,7 @@ WINDOW_BYTES_MAX: Final = 2 * PIPELINED_BYTES_MAX
 # The total size of the application's messages queued for a slow peer. Further ones are dropped.
 APP_MESSAGES_BYTES_MAX: Final = 16 * APPEND_BYTES_MAX
 
-assert LOG_CHUNK_BYTES < STEP_ITEM_BYTES_MAX < CHUNK_THRESHOLD_BYTES  # the loop applies chunks
+# A chunk must be small enough for the event loop to apply it itself.
+assert LOG_CHUNK_BYTES < STEP_ITEM_BYTES_MAX < CHUNK_THRESHOLD_BYTES
 # To keep entries for a lagging follower, the log on disk may grow to this many times its limit.
 PINNED_FACTOR: Final = 4

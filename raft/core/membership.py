@@ -46,7 +46,7 @@ class Member(NamedTuple):
     port: int  # the port for clients
     peer_port: int
     voter: bool  # False: a learner, which holds the data but has no vote (thesis 4.2.1)
-    stays_learner: bool = False  # never given a vote
+    stays_learner: bool = False  # if True, the learner is never promoted to a voter
     # A witness votes and stores the newest entries, but has no state (``raft/apply/witness.py``).
     witness: bool = False
 
@@ -108,7 +108,7 @@ class Membership:
         return reached[self.quorum - 1] if reached else 0
 
     def reason_not_to_add(self, newcomer: Member) -> str:
-        """Return why ``newcomer`` can't be added, or can't move to its new addresses; "" if it can."""
+        """Return why ``newcomer`` can't be added or moved to new addresses; "" if it can."""
         others = [m for m in self.members if m.member_id != newcomer.member_id]
         if sum(not m.stays_learner for m in others) >= VOTERS_MAX and not newcomer.stays_learner:
             return (

@@ -74,7 +74,7 @@ class DiskSpace(IntEnum):
     """How much free disk space a server has. The number is the byte on the wire."""
 
     PLENTY = 0
-    LOW = 1  # enough for writes that free space, and for those already accepted
+    LOW = 1  # only enough for writes that free space or were already accepted
     NONE = 2
 
 
@@ -217,7 +217,7 @@ class Proposal(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    boot: int  # random for each process
+    boot: int  # a random number that identifies the sender's process
     stream: int
     number: int
     commands: tuple[bytes, ...]  # some may be of the type ``EntryChunk``
@@ -229,7 +229,7 @@ class Proposal(NamedTuple):
 class RejectReason(IntEnum):
     """Why a leader rejected the next proposal. The number is the byte on the wire."""
 
-    NONE = 0  # not rejected, just not received
+    NONE = 0  # the next proposal was not rejected; it has not arrived
     NOT_NOW = 1
     NO_SPACE = 2
 
@@ -282,7 +282,7 @@ class Ping(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    sent_ms: int  # by the clock of the server that asks; the answer repeats it
+    sent_ms: int  # when the ping was sent, by its sender's clock; the answer repeats it
     commit_index: int = 0
     unreachable_bits: int = 0  # bit n: the sender can't reach voter n of its membership
     # Nonzero while the sender transfers its leadership on its own initiative. No server may start
@@ -299,7 +299,9 @@ class Ping(NamedTuple):
     finds_leader_slow: bool = False
     reaches_all: bool = False  # all other voters have answered the sender promptly for some seconds
     padding: bytes = b""  # zeros
-    hears_leader: bool = False  # see ``Contact``; never set before version 0.10.0
+    # The sender has just heard from a leader that hears a majority (see ``Contact``). Versions
+    # before 0.10.0 never set this.
+    hears_leader: bool = False
 
 
 class ClockReport(NamedTuple):

@@ -29,7 +29,7 @@ BASELINE_SAMPLES: Final = 6000
 PROMPT_MS: Final = 500  # a link counts as working only while its answers are this fast
 STALL_MS: Final = 500  # a longer gap between ticks, or between awaited answers, is a stall
 STALL_TICKS: Final = 50  # STALL_MS in ticks, for comparing with a peer's silence
-RECOVERY_MS: Final = 500  # after a stall, a server is still reading what has queued up
+RECOVERY_MS: Final = 500  # after a stall, a server needs this long to read its backlog
 HANG_MS: Final = 1000  # a longer stall is a failure
 HANG_TICKS: Final = 100  # HANG_MS in ticks, for comparing with a peer's silence
 SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
@@ -50,7 +50,7 @@ class PeerHealth:
         # and stands still while this server's event loop is late.
         self.unheard_ticks = 0
         self.is_awaited = False  # a ping was sent after the last answer
-        self.report: Ping | None = None  # the last ping or answer from it
+        self.report: Ping | None = None  # the peer's last ping or answer
         self._reported_ms = -math.inf
         self._round_trips: deque[tuple[int, int]] = deque()  # arrival and duration, oldest first
         self._link_trips: deque[tuple[int, int]] = deque()  # the round trips that span no stall
@@ -63,7 +63,7 @@ class PeerHealth:
         self._samples_count = 0
         self._noise_ms = 0.0  # the longest recent round trip; it decays with each sample
         self._hang_ended_ms = -math.inf
-        self.sick_ms = -math.inf  # when it was last slow, or had a bad disk
+        self.sick_ms = -math.inf  # when the peer was last slow, or had a bad disk
 
     def on_report(self, ping: Ping, now_ms: int, awake_since_ms: float = -math.inf) -> None:
         """Record a ping or an answer from this peer.
@@ -168,7 +168,7 @@ class PeerHealth:
         return max((took_ms for _, took_ms in self._round_trips), default=0)
 
     def longest_since_ms(self, since_ms: float) -> float:
-        """Return the longest recent round trip, leaving out hangs that began before ``since_ms``."""
+        """Return the longest recent round trip, without hangs that began before ``since_ms``."""
         later = (took_ms for at, took_ms in self._round_trips if at - took_ms >= since_ms)
         return max(min(self.longest_ms, self._noise_ms), *later, 0)
 

@@ -34,7 +34,7 @@ class Idleness:
         self._active_s = 0.0  # when the node was last seen to be active
 
     def note_activity(self) -> None:
-        """Report activity that the core does not see. Any thread may call this, with any lock held."""
+        """Report activity that the core does not see. Safe on any thread, with any lock held."""
         self._has_activity = True
 
     def update(self, now_s: float, *, has_work: bool) -> None:

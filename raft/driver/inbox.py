@@ -167,7 +167,8 @@ class Inbox:
         clock.on_report(report)
         leads = self._core.role is Role.LEADER
         if leads and clock.due_offset_ms(voters, clock.agreed_offset_ms) is not None:
-            self._driver.applier.wake_cron_locked()  # the application may propose that offset
+            # The offset to Unix time has changed. Wake the application's cron, which proposes it.
+            self._driver.applier.wake_cron_locked()
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
         """Treat a request as a subscription to commits, if its sender is too old to subscribe."""

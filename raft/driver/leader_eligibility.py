@@ -4,7 +4,7 @@
   followers commit without its disk.
 - If its disk is almost full, it rejects writes that need space. If another voter has free space, it
   transfers the leadership to that voter.
-- It does not campaign while its disk hangs, it is far behind in applying, or it installs a snapshot.
+- It does not campaign while its disk hangs, it is far behind in applying or it installs a snapshot.
   Nor does it campaign if it can't apply the log or has a corrupt state.
 
 ``raft/storage/disk_health.py`` monitors the disk. Called by the thread ``raft-timer``, with the

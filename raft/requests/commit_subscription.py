@@ -32,9 +32,7 @@ class CommitSubscriber:
         self._due_ticks = 0  # when the leader has to be told again
 
     def expect_commits(self) -> bool:
-        """Record that a client waits for commits. Return True if a message to the leader may be
-        due.
-        """
+        """Record that a client waits for commits. Return True if a subscription may be due."""
         self._wanted_until_ticks = self._now_ticks + RENEWAL_TICKS
         return self._due_ticks <= self._now_ticks and not self._core.is_serving_leader
 

@@ -47,9 +47,10 @@ class ReadIndexClient:
         """
         self._core = core
         self._number = last_number
-        self._request: ReadIndexRequest | None = None  # in flight
+        self._request: ReadIndexRequest | None = None  # the request in flight
         self._silent_ticks = 0  # ticks since the request was last sent
-        self._is_request_due = self._needs_timestamp = False  # for the next request
+        # Whether reads wait for a new request, and whether one of them needs a timestamp logged.
+        self._is_request_due = self._needs_timestamp = False
 
     def register_read(self, *, needs_timestamp: bool = False) -> int:
         """Register a read. Returns the number of the next request, whose reply it must wait for."""

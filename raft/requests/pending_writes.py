@@ -10,8 +10,8 @@ The first entry of the next term decides.
 Rule 1: terms never decrease along the log. So when the first entry of a later term is applied, a
 write that was given to an earlier leader and has not appeared in the log never will. It is
 definitely not executed, and may go to the next leader.
-Rule 2: no earlier event proves that a write is lost. A new leader's heartbeat does not, because that
-leader's log may still hold the write. Truncation of this node's log does not either, because
+Rule 2: no earlier event proves that a write is lost. A new leader's heartbeat does not, because its
+log may still hold the write. Truncation of this node's log does not either, because
 another node may have the entry and become the next leader.
 Rule 3: a snapshot does not show which writes were among the entries that it replaces. The outcome
 of writes that it may cover is unknown.
@@ -175,7 +175,7 @@ class PendingWrites:
             index = pending.last_index + 1
 
     def on_snapshot(self, index: int, term: int) -> list[PendingRequest]:
-        """Fail the writes that a snapshot up to ``index`` may cover, as their outcome is unknown."""
+        """Fail the writes that a snapshot up to ``index`` may cover, with an unknown outcome."""
         done = [pending for pending in self._appended if pending.next_index <= index]
         self._appended = deque(pending for pending in self._appended if pending.next_index > index)
         while self._forwarded and self._forwarded[0].term <= term:

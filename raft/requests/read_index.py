@@ -102,8 +102,7 @@ class Lease:
             self._wait_until_s = self._clock() + self._election_timeout_min_s
 
     def update(self, leadership: Leadership) -> None:
-        """Record the start time of a new heartbeat round, and extend the lease for confirmed
-        rounds.
+        """Record when a new heartbeat round starts, and extend the lease for confirmed rounds.
 
         Call this before the new round's messages are sent.
         """

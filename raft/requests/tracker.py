@@ -191,7 +191,7 @@ class RequestTracker:
         self._restart_reads(self.reads.take())
 
     def on_new_leader_link(self) -> None:
-        """Resend the forwarded writes and the commit subscription after a reconnect to the leader."""
+        """Resync the forwarded writes and the subscription after a reconnect to the leader."""
         self.forwarder.resync()
         self.commit_subscriber.resync()
 
@@ -375,7 +375,7 @@ class RequestTracker:
         return is_applied and not any(map(self._machine.may_refuse, commands))
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
-        """Record the log's end if ``commands``, just appended, may cause later ones to be refused."""
+        """Note the last index if the new ``commands`` may cause later ones to be refused."""
         if any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
 

@@ -510,7 +510,7 @@ class ReplicationLog:
             # longer file has held a record (see ``is_incomplete_segment``).
             write_all(self._disk.pwrite, fd, encode_segment_header(header), 0)
         except RecoverableDiskError:
-            self._disk.unlink(path)  # it would be in the way of the next attempt
+            self._disk.unlink(path)  # the file would block the next attempt to create it
             raise
         self._disk.fdatasync(fd)
         self._sync_directory()

@@ -129,19 +129,19 @@ class TornRecordError(Exception):
 # term and voted_for (empty: nobody); CRC32. All of it fits into one sector.
 _SEGMENT_HEADER = struct.Struct(">4sIIIQQQ64pI")
 SEGMENT_HEADER_BYTES = _SEGMENT_HEADER.size
-_VOTED_FOR_BYTES_MAX = 63  # the 64th byte of 64p is the length
+_VOTED_FOR_BYTES_MAX = 63  # the "64p" field uses one byte for the length
 _SEGMENT_MAGIC = b"RLOG"
 _SEGMENT_NAME = re.compile(r"log-([0-9a-f]{8})-([0-9a-f]{16})\.seg")
 
 _RECORD_HEADER = struct.Struct(">IIII")  # payload length, kind, CRC32 of payload, own CRC32
 RECORD_HEADER_BYTES = _RECORD_HEADER.size
-RECORD_BYTES_MAX = 0x7FFF_F000  # Linux moves no more in one read or write call
+RECORD_BYTES_MAX = 0x7FFF_F000  # the most that Linux reads or writes in one call
 _ENTRIES = 0  # kinds of records
 _HARD_STATE_AND_ENTRIES = 1
 
 _HARD_STATE = struct.Struct(">QB")  # term, length of voted_for (0: nobody); voted_for follows
 
-_CRC_BYTES = 4  # at the end of each header, over everything before it
+_CRC_BYTES = 4  # each header ends with a CRC32 of its other fields
 
 
 def archived_path(segment: Path, first: int, end: int) -> Path:

@@ -183,7 +183,7 @@ class WalIndex:
         return runs
 
     def tail_start(self, bytes_max: int) -> int:
-        """Return the first index of the record in which the log's last ``bytes_max`` bytes begin."""
+        """Return the first index of the record where the log's last ``bytes_max`` bytes begin."""
         with self._lock:
             row = len(self._sizes)
             while row > 0 and bytes_max > 0:

@@ -137,7 +137,7 @@ class _Handshake:
 class Hello(_Handshake):
     """The handshake frame that each side sends first."""
 
-    lease_reads: bool  # leases only work if all members use them
+    lease_reads: bool  # whether the sender uses lease reads; all members must agree
     node_id: str
     # The address at which the sender can be dialled. The receiver may not know it yet. It is empty
     # in the listener's reply.

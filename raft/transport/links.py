@@ -160,7 +160,7 @@ class PeerLink:
         self.sent_bytes = 0  # the total size of all frames sent
         # How often the peer may have missed app messages; any thread may read it.
         self.gaps_count = 0
-        self._connection: _Connection | None = None  # while the link is up
+        self._connection: _Connection | None = None  # None while the link is down
         # The peer has accepted the connection, and nothing has shown that it is broken.
         self.is_up = False
         # Held while a thread takes queued messages and sends them, so that they leave in order.

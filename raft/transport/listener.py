@@ -60,7 +60,7 @@ from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshake
+UNIDENTIFIED_MAX: Final = 64  # the limit on connections that are still in the handshake
 # The limit on connections that have completed the handshake. It is more than any sensible cluster
 # has members.
 SENDERS_MAX: Final = 64

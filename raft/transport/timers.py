@@ -35,7 +35,7 @@ class Timers:
         self._wake_loop = wake_loop
         self._lock = threading.Lock()  # guards the fields below, and each timer's ``when_s``
         self._pending: dict[Timer, float] = {}
-        self.next_s = math.inf  # the earliest time
+        self.next_s = math.inf  # when the earliest timer is due
 
     def move(self, timer: Timer, when_s: float) -> None:
         """Set a timer's time, and wake the loop if it would sleep for longer."""

@@ -371,7 +371,7 @@ class Certificates:
                 )
 
     def _context(self, kind: _Kind) -> ssl.SSLContext:
-        with suppress(CertificateError):  # ``alarm`` reports it
+        with suppress(CertificateError):  # keep the old contexts; ``alarm`` reports the error
             self._refresh()
         return self._contexts[kind]
 
