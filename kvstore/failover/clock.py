@@ -1,7 +1,8 @@
 """The client's clock, which an application's tests can't freeze or mock by accident.
 
-freezegun and ``mock.patch`` replace ``time.monotonic``, also where it was imported by name. Batch
-numbers come from this clock, and the cluster refuses one that is far ahead of its own time.
+freezegun and ``mock.patch`` replace ``time.monotonic``, also where it was imported by name. A
+mocked clock would make writes fail: the client numbers its batches of requests by this clock, and
+the cluster refuses a number that is far ahead of its own time.
 """
 
 from __future__ import annotations

@@ -34,36 +34,41 @@ KEY_READS: Final = parse_names(
     GEODIST GEOHASH GEOPOS GEOSEARCH XINFO XLEN XPENDING XRANGE XREAD XREVRANGE
     """
 )
-# Commands that never write, so they need no batch header and can simply be sent again. Leaving a
-# read-only command out of this set is safe: it only costs a header.
+# Commands that never write, so after a failure they can simply be sent again. They need no ONCE
+# BATCH header, by which the cluster recognizes a retry. Leaving a read-only command out of this set
+# is safe: it is then merely sent with that header.
 REPEATABLE: Final = (
     (STATEFUL - {b"EXEC"}) | STREAMING | KEY_READS | parse_names("PING ECHO INFO TIME")
 )
 # Commands that change no key.
 NON_WRITING: Final = REPEATABLE | parse_names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
-# Commands that neither read nor write keys. They need not wait until the write of a closed
-# connection is fenced.
+# Commands that neither read nor write keys. They cannot notice if a write from a closed connection
+# is executed late, so they need not wait until such a write is ruled out.
 KEYLESS: Final = NON_WRITING - KEY_READS
-# Commands whose effect the session does not deduplicate, so ONCE RESUME may execute them twice.
+# Commands for which the cluster does not detect a retry. If one is sent again after a failover, it
+# may be executed twice.
 _UNPROTECTED: Final = parse_names(
     """
     PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
     SENTINEL
     """
 )
-_UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")  # of CLIENT and SCRIPT
-# The cluster puts the element that these commands pop back, unless the client acknowledges it.
+# The subcommands of CLIENT and SCRIPT that may be executed twice if a failover resends them.
+_UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")
+# The cluster puts a popped element back unless the client confirms its receipt with ONCE ACK.
 BLOCKING_POPS: Final = parse_names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = parse_names("XREAD XREADGROUP")
 BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | parse_names("WAIT WAITAOF")
-_TIMEOUT_S_MAX: Final = 1e9  # a longer timeout is left as it is, since it may be out of range
+# A timeout above this is sent unchanged after a failover, because the node may refuse it as out of
+# range.
+_TIMEOUT_S_MAX: Final = 1e9
 
 
 def is_unrepeatable_admin_command(request: Request) -> bool:
     """Whether this ACL or FUNCTION command would give a wrong reply if it ran twice.
 
-    The session does not deduplicate these commands. A second FUNCTION DELETE, for example, would
-    report that the library does not exist.
+    The cluster does not detect a retry of these commands. A second FUNCTION DELETE, for example,
+    would report that the library does not exist.
     """
     name, data = request
     if name not in (b"FUNCTION", b"ACL"):
@@ -74,7 +79,11 @@ def is_unrepeatable_admin_command(request: Request) -> bool:
 
 
 def is_harmed_by_a_move(request: Request) -> bool:
-    """Whether resuming this request on another node could repeat it, or skip stream entries."""
+    """Whether it is unsafe to send this request again to another node.
+
+    A command such as PUBLISH could be executed twice. An XREAD with ``$`` would skip the entries
+    that were added between the two attempts.
+    """
     name, data = request
     if name in (b"CLIENT", b"SCRIPT"):
         return first_argument(data) in _UNPROTECTED_SUBCOMMANDS

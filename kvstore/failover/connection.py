@@ -1,9 +1,12 @@
-"""``FailoverConnection``: finds a node, restores the connection's state there, and resumes its batch.
+"""``FailoverConnection``: finds a working node, and continues the connection there.
 
-Rule 1: only this class sends a write again, and only with ONCE RESUME.
+It restores the login and other state on the new node, and sends the unanswered requests again.
+
+Rule 1: only this class sends a write again. It always uses ONCE RESUME, so that the cluster
+recognizes the retry.
 Rule 2: no request of the caller goes to a node before the node's cluster id is checked.
-Rule 3: a refusal by one node is not final, because that node may lag behind, or be the only one
-with a wrong certificate.
+Rule 3: if one node refuses the connection, the others are still tried. That node may lag behind,
+or be the only one with a wrong certificate.
 Rule 4: a broken connection does not show that its node has failed, so the same node is tried again.
 """
 
@@ -37,18 +40,25 @@ from kvstore.failover.silence import Silence
 from kvstore.failover.tickets import ticket_request
 
 _ID: Final = pack(b"ONCE", b"ID")
-_QUEUE_CHECK_S: Final = 1.0  # how often a queued handshake checks whether to give up
+# A connection that waits in the handshake queue checks this often whether to give up.
+_QUEUE_CHECK_S: Final = 1.0
 _ANSWER_POLL_S: Final = 0.005
 
 
 class FailoverConnection(Link):
     """A connection to whichever node of a cluster works."""
 
-    _is_blocking: ClassVar[bool] = False  # whether the driver uses blocking I/O
-    _turn: Turn | None = None  # its entry in the handshake queue, while it connects
+    _is_blocking: ClassVar[bool] = False  # True for blocking sockets, False for asyncio
+    # This connection's entry in the queue that limits concurrent handshakes. None unless it is
+    # connecting.
+    _turn: Turn | None = None
 
     def _check_batch_goes_on(self, error_reply: str) -> None:
-        """Raise a LinkError if this error reply ends the batch and the connection."""
+        """Raise a LinkError if this error reply requires a reconnect.
+
+        The errors RESUME and EXPIRED do: the node will not answer the remaining requests in flight,
+        so they have to be sent again on a new connection.
+        """
         if is_interrupted_batch(error_reply):
             if self._session.is_streaming:
                 self._session.ticket_request = ticket_request(error_reply)
@@ -60,12 +70,12 @@ class FailoverConnection(Link):
     # ---- Searching for a node ----
 
     def _begin_outage(self) -> Outage:
-        """Return the record of the current outage, and create it if there is none."""
+        """Return the ``Outage`` that tracks this connection's failures, creating it if needed."""
         outage = self._outage = self._outage or Outage(self._cluster)
         return outage
 
     def _add_failure(self, failure: LinkError) -> None:
-        """Record a failure in this connection's outage, and report it to the node's detector."""
+        """Count a failure against the current node, and report it to the failure detector."""
         outage, detector = self._begin_outage(), self._node.detector
         is_refusal = self._turn is not None and not isinstance(
             failure, SilenceError | DeadConnectionError | VerdictError
@@ -79,7 +89,9 @@ class FailoverConnection(Link):
         # An error reply concerns only this connection, so it does not count against the node.
         elif is_refusal and not isinstance(failure, ReplyError):
             self._on_refusal(failure)
-        elif isinstance(failure, NotServingError):  # ask first, as it may only have a new primary
+        # The node has interrupted requests because it could not serve. The cause may be just a
+        # change of primary, so have the node probed before deciding to leave it.
+        elif isinstance(failure, NotServingError):
             outage.question = Silence(
                 now_s(), self._options.silence_s, needs_majority=True, is_urgent=True
             )
@@ -102,18 +114,22 @@ class FailoverConnection(Link):
             self._check_gives_up(outage)
             deadline.check()
         check_open()
-        # If a reply is due, the outage lasts until it arrives, because the new node may yet fail.
+        # If a reply is still due, keep the failure counts and the failover timer until it arrives,
+        # because the new node may fail too.
         if not (self._session.awaits_reply or self._session.is_streaming):
             self._outage = None
 
     async def _try_node(self, outage: Outage, deadline: Deadline) -> bool:
         await self._io_disconnect()
         if outage.pause_s:
-            if self._cluster.has_sessions:  # a node may accept connections and fail each request
+            # Check the time limit here too. Otherwise a node that accepts every connection and then
+            # fails its request would be retried forever.
+            if self._cluster.has_sessions:
                 self._check_gives_up(outage)
             await self._io_sleep(self._begin_wait(deadline.limit(outage.pause_s)))
             for node in self._cluster.nodes:
-                # The search skips a silent node until it is heard again, so have it probed.
+                # A node that has stopped answering is tried last until it answers again. Probe it,
+                # so that its recovery is noticed.
                 if node.detector.is_silent:
                     node.detector.ask(self._io_prober())
         try:
@@ -150,14 +166,17 @@ class FailoverConnection(Link):
             turn.queue.leave(turn)
 
     async def _await_answer(self, outage: Outage, deadline: Deadline) -> None:
-        """After a node has interrupted a batch, wait for the detector to say if it can serve."""
+        """Wait for the result of the probe that was started when the node said it can't serve.
+
+        The result decides whether the next attempt goes to the same node or to another.
+        """
         question, outage.question = outage.question, None
         while question and question.is_pending and now_s() < question.question_due_s:
             await self._io_sleep(self._begin_wait(_ANSWER_POLL_S))
             deadline.check()
 
     async def _try(self, outage: Outage, steps: Awaitable[None]) -> bool:
-        """Await the steps that make the connection ready. Returns False after a failure."""
+        """Await the ``steps`` that set up the connection. Count a failure, and return False."""
         try:
             await steps
         except Exception as error:
@@ -196,7 +215,7 @@ class FailoverConnection(Link):
     async def _begin_session(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes] = ()
     ) -> None:
-        """Enter session mode, restore what needs it, and resume the batch in flight.
+        """Send ONCE HELLO, restore the connection's state, and resend the unanswered requests.
 
         No request of the caller is sent before the reply to its login has been read. Otherwise, if
         the login failed, the request would run as another user.
@@ -214,7 +233,8 @@ class FailoverConnection(Link):
         await self._restore_scripts(deadline)
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
-            await self._ask(batch, deadline, count)  # if a request is refused, EXEC will report it
+            # Reopen the MULTI. Errors are ignored here, because they make the later EXEC fail.
+            await self._ask(batch, deadline, count)
         if session.ticket_request:
             await self._redeem_ticket(outage, deadline)
         if resume := session.resume():
@@ -226,9 +246,10 @@ class FailoverConnection(Link):
         self._is_ready, session.ticket_request = True, b""
 
     async def _redeem_ticket(self, outage: Outage, deadline: Deadline) -> None:
-        """Resume the subscriptions with the ticket that a stopping node has issued.
+        """Continue the subscriptions of a stopping node on this node, without losing a message.
 
-        If this node refuses the ticket and other nodes are untried, raise a LinkError to move on.
+        The stopping node has issued a ticket for this. If this node refuses the ticket and other
+        nodes are untried, raise a LinkError to try the next one.
         """
         (reply,) = await self._ask(self._session.ticket_request, deadline)
         if isinstance(reply, ReplyError):
@@ -237,9 +258,10 @@ class FailoverConnection(Link):
             self._on_ticket_refused(reply)
 
     def _on_ticket_refused(self, refusal: ReplyError) -> None:
-        """Handle a ticket that no node accepts, which means that messages were lost.
+        """Handle the case that no node can continue the subscriptions of a stopping node.
 
-        The connection goes on without its subscriptions, unless a subclass raises here.
+        Messages were lost then. The connection goes on without its subscriptions, unless a subclass
+        raises here.
         """
         self._session.ticket_request = b""
 
@@ -253,7 +275,8 @@ class FailoverConnection(Link):
         """
         session, cluster = self._session, self._cluster
         requests = [*settings, HELLO, _ID]
-        if session.writer_token:  # so that WAIT covers the writes of the previous connection
+        # ONCE FROM makes a later WAIT cover the writes that were sent on the previous connection.
+        if session.writer_token:
             requests.append(pack(b"ONCE", b"FROM", session.writer_token))
         if isinstance(cluster, DiscoveringCluster):
             requests.append(NODES)
@@ -305,8 +328,9 @@ class FailoverConnection(Link):
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
         replies = await self._ask(b"".join(loads), deadline, len(loads))
-        # Forgotten scripts cannot be restored. But a node that has all the remembered ones is
-        # probably the same node as before, and so has the forgotten ones too.
+        # Scripts that the client has dropped to save memory cannot be loaded again, so the node may
+        # lack them. But if it had all the other scripts, it is probably the same node as before,
+        # and still has the dropped ones too.
         scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
         scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 
@@ -331,13 +355,13 @@ class FailoverConnection(Link):
     # ---- From the driver ----
 
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
-        """Connect to ``_node``, and send the driver's requests that precede the caller's login."""
+        """Connect to ``_node``, and send any requests that must precede the caller's login."""
         raise NotImplementedError
 
     async def _go_on_without_session(
         self, refusal: ReplyError, outage: Outage, deadline: Deadline
     ) -> None:
-        """Handle a refused ONCE HELLO: go on without a session, or raise a LinkError."""
+        """Handle a refused ONCE HELLO: go on without exactly-once writes, or raise a LinkError."""
         raise NotImplementedError
 
     async def _io_disconnect(self) -> None:

@@ -24,10 +24,11 @@ class ConnectionState:
     """Login, database, watched keys and an open transaction."""
 
     def __init__(self, database: int) -> None:
-        self.initial_database = database  # the database that the driver's handshake selects
+        # The database that a new connection is in after its handshake.
+        self.initial_database = database
         self.database = database
         self.logins: list[bytes] = []  # the last AUTH, if there was one
-        # The requests that made all other settings, in the order in which to replay them.
+        # The requests that set the protocol, the client name and other options, in replay order.
         self._others: dict[tuple[bytes, ...], bytes] = {}
         self._was_reset = False
         # The first reply to each WATCH, keyed by database and request. The reply is "OK <token>",
@@ -36,7 +37,7 @@ class ConnectionState:
         self.watch_failed = False  # a watched key was found changed during a failover
         self.transaction: list[Request] = []  # MULTI and the queued requests
         self.is_tracking = False  # CLIENT TRACKING ON
-        self.is_readonly = False  # READONLY
+        self.is_readonly = False  # True after READONLY, until READWRITE or RESET
 
     @property
     def settings(self) -> list[bytes]:
@@ -44,7 +45,7 @@ class ConnectionState:
         return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
 
     def copy_settings(self) -> ConnectionState:
-        """Return a state with the same settings and database, but no transaction or watched keys."""
+        """Return a copy with the settings and the database, but no transaction or watched keys."""
         copy = ConnectionState(self.initial_database)
         copy.database, copy.logins, copy._others = self.database, self.logins, self._others.copy()
         copy._was_reset, copy.is_readonly = self._was_reset, self.is_readonly
@@ -80,7 +81,8 @@ class ConnectionState:
             return
         elif not isinstance(reply, Exception):
             self.transaction.append(request)
-        elif request[0] not in (b"MULTI", b"WATCH"):  # their errors leave the transaction valid
+        # Any error inside a transaction makes EXEC fail, except one for a nested MULTI or WATCH.
+        elif request[0] not in (b"MULTI", b"WATCH"):
             self.transaction.append(ABORTS_TRANSACTION)
 
     def _apply(self, request: Request) -> None:
@@ -110,7 +112,8 @@ class ConnectionState:
     def _apply_hello(self, arguments: list[bytes]) -> None:
         """Record a HELLO as separate requests for the login, the name and the protocol.
 
-        That lets a later AUTH replace the login, whose password may have been revoked by then.
+        A later AUTH can then replace just the login. Replaying the original HELLO after a failover
+        would fail if its password has been revoked since.
         """
         hello, options = arguments[:2], iter(arguments[2:])
         for option in options:

@@ -1,4 +1,4 @@
-"""``Delays``: what a process has measured of one node's answers, and how long it may then be silent.
+"""``Delays``: a node's measured response times, and the timeouts that follow from them.
 
 Rule 1: the timeout adapts to the longest recent delay of a probe, as in an accrual failure
 detector. That delay is called the node's *noise*, and it decays over time.
@@ -14,16 +14,20 @@ from typing import Final
 
 from kvstore.failover.clock import now_s
 
-# The shortest silence before a probe is sent. The probe's answer gets the same time again.
+# A node is probed only after it has been silent for at least this long. The probe then gets the
+# same time to be answered.
 SILENCE_S_MIN: Final = 0.15
-# Noise raises the time until a node is suspected to at most this. Many clients time out after a
-# second and send their write again, so the failover has to come sooner.
+# Past delays can extend the time that a silent node gets before connections begin to leave it, but
+# not beyond this limit. Many clients time out after a second and send their write again, so the
+# failover has to come sooner.
 PATIENCE_S_MAX: Final = 0.6
-HANG_S: Final = 1.0  # a longer delay is a failure
+# A probe that takes longer than this counts as a failure, and does not raise the timeout.
+HANG_S: Final = 1.0
 NOISE_HALF_LIFE_S: Final = 120.0
-_ROUND_TRIPS: Final = 4  # a probe may have to connect first, with TLS
-# The safety margin on a measured delay. A probe is sent only after SILENCE_S_MIN of silence, so it
-# measures just the end of a stall.
+# A probe may take this many round trips, because it may have to connect first, with TLS.
+_ROUND_TRIPS: Final = 4
+# The timeout is this multiple of the longest recent probe delay. The margin is needed because a
+# probe underestimates a stall: it is sent only when the stall has lasted for SILENCE_S_MIN.
 _NOISE_FACTOR: Final = 3
 
 
@@ -31,7 +35,7 @@ class Delays:
     """A node's shortest round trip and its longest recent delay, and the resulting timeouts."""
 
     def __init__(self) -> None:
-        self._round_trip_s = math.inf  # the shortest
+        self._round_trip_s = math.inf  # the shortest round trip measured so far
         self._noise = 0.0, 0.0  # the longest recent delay, and when it ended
 
     def record_round_trip(self, took_s: float) -> None:
@@ -39,7 +43,7 @@ class Delays:
         self._round_trip_s = min(self._round_trip_s, took_s)
 
     def record_probe(self, took_s: float) -> None:
-        """Record how long a probe took, if that is the longest recent delay and not a hang."""
+        """Remember a probe's duration if it is the longest in recent times, up to HANG_S."""
         if self._noise_s < took_s <= HANG_S:
             self._noise = took_s, now_s()
 
@@ -60,5 +64,8 @@ class Delays:
 
     @property
     def suspect_after_s(self) -> float:
-        """How long the node may be silent before it is suspected, including the probe's time."""
+        """How long the node may be silent before it is suspected of having failed.
+
+        This covers both the silence before a probe is sent, and the wait for the probe's answer.
+        """
         return max(2 * self.probe_after_s, min(2 * self.timeout_s, PATIENCE_S_MAX))

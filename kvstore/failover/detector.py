@@ -41,13 +41,17 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 T = TypeVar("T")
 
-# The most connections that one probe asks about. A request without a login is limited to 16 KiB.
+# The most connections that one ONCE PROBE asks about. The probe is sent without a login, and a node
+# limits such requests to 16 KiB.
 TOKENS_MAX: Final = 128
-PROBES_PER_TIMEOUT: Final = 5  # the rate limit for probes, unless a question is urgent
-# A standing connection that was idle for this long is replaced, because a NAT may have dropped it.
+# At most this many probes are sent per silence timeout. Urgent probes are exempt.
+PROBES_PER_TIMEOUT: Final = 5
+# A probe connection that was idle for this long is replaced, because a NAT may have dropped it.
 IDLE_S_MAX: Final = 10.0
-SILENT_S_MAX: Final = 10.0  # a silent node is presumed to stay silent for this long
-# One probe waits for at most this many timeouts. This is also the largest multiplier of a timeout.
+# A node that has failed to answer is avoided for this long, unless it is heard from sooner.
+SILENT_S_MAX: Final = 10.0
+# A probe is given up after this many timeouts. The same number caps the factor by which the timeout
+# grows for a node that keeps answering late.
 _TIMEOUTS_MAX: Final = 4
 _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
 
@@ -72,14 +76,14 @@ class ProbeConnection(Protocol):
 
 
 class Prober(Protocol):
-    """A driver's I/O for the detector."""
+    """The sockets and threads or tasks that ``kvstore.redis`` or the proxy gives the detector."""
 
     @property
     def silence_s(self) -> float: ...
 
     @property
     def is_adaptive(self) -> bool:
-        """Whether a node may be suspected early, before twice ``silence_s`` has passed."""
+        """Whether to adapt to a node's measured delays, and not always wait twice ``silence_s``."""
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Call ``run`` in a new thread or task, so that it outlives a caller that gives up."""
@@ -93,7 +97,7 @@ class Prober(Protocol):
     async def sleep(self, duration_s: float) -> None: ...
 
     def on_verdict(self, node: Any, failure: LinkError) -> None:
-        """Tell the driver that the node has failed, is suspected, or is stopping."""
+        """Report that the node has failed, has probably failed, or is stopping."""
 
 
 class _NoAnswerError(Exception):
@@ -106,22 +110,29 @@ class Detector:
     def __init__(self, node: ProbedNode) -> None:
         self._node = node
         self.heard_s = -math.inf  # when any connection last received a byte from the node
-        self.verdict: LinkError | None = None  # the last failure that made connections leave
+        # The error with which the detector last told the connections to leave this node.
+        self.verdict: LinkError | None = None
         self.has_restarted = False  # the node serves again after a planned stop
         self.has_stopped = False  # the node has announced a stop, and has not served since
         self.served_s = -math.inf  # when the node last reported SERVING
         self.unavailable_s = math.inf  # since when the node has only reported UNAVAILABLE
         self.delays = Delays()
-        self._early_question: Silence | None = None  # the last question from ``ask_early``
+        # The latest probe request that ``ask_early`` has made.
+        self._early_question: Silence | None = None
         self._silent_s = -math.inf  # when the node last failed to answer in time
-        self._silent_verdicts = 0  # verdicts of silence since the node last answered in time
+        # How often the node was declared failed for not answering, since it last answered a probe
+        # in time. Each time lengthens the probe's timeout.
+        self._silent_verdicts = 0
         self._questions: dict[Silence, Prober] = {}
-        # The prober that asked last. It owns the standing connection.
+        # The prober that most recently requested a probe. Only its ``release`` closes the probe
+        # connection.
         self._owner: Prober | None = None
         self._probed_s = self._start_after_s = -math.inf
-        self._mode = b"STATE"  # the mode of ONCE PROBE; LOCAL if the node refuses STATE
-        # The running probe loop and the standing connection. They are keyed by process id, because
-        # uWSGI forks without running Python's fork handlers.
+        # The mode argument of ONCE PROBE. Nodes before 0.10.0 refuse STATE, and are sent LOCAL.
+        self._mode = b"STATE"
+        # The running probe loop, and the connection that is kept open for probes. Both are keyed by
+        # process id, so that a forked child ignores its parent's. A fork handler would not be
+        # enough, because uWSGI forks without running them.
         self._runs: dict[int, object] = {}
         self._standing: dict[int, ProbeConnection] = {}
 
@@ -136,23 +147,28 @@ class Detector:
 
     @property
     def _timeout_factor(self) -> int:
-        """The multiplier of a probe's timeout: one more for each recent verdict of silence."""
+        """The multiplier of a probe's timeout. It grows by one with each unanswered probe."""
         return 1 + self._silent_verdicts if self._was_silent_lately else 1
 
     # ---- From connections ----
 
     def ask(self, prober: Prober, silence: Silence | None = None) -> None:
-        """Have the next probe answer ``silence``, or without one just check the node's state."""
+        """Request a probe of the node.
+
+        If ``silence`` is given, the probe also asks the node about that silent connection, and
+        stores the result in ``silence``.
+        """
         silence = silence or Silence(now_s(), prober.silence_s)
         silence.on_asked()
         self._questions[silence] = self._owner = prober
         self._start(prober)
 
     def ask_early(self, prober: Prober, waiting_since_s: float) -> None:
-        """Probe the node early, on behalf of a request that is waiting for its reply.
+        """Probe the node before the full silence timeout, because a request is waiting.
 
-        A probe is sent if the node has been quiet for a while. It is also sent if the request is
-        overdue, because a node that is cut off from the majority is not quiet but cannot serve.
+        A probe is sent if the node has sent nothing for a while. It is also sent if this request
+        has waited unusually long. That catches a node that is cut off from the majority: it may
+        still send bytes on other connections, but cannot serve.
         """
         if self._early_question in self._questions or self.is_silent:
             return
@@ -166,9 +182,9 @@ class Detector:
             self.ask(prober, self._early_question)
 
     def on_timeout(self, prober: Prober, started_s: float) -> None:
-        """Record that a connection has timed out on a prompt reply, and probe the node.
+        """Record that a reply which should have come at once has timed out, and probe the node.
 
-        If the node has sent nothing since ``started_s``, new connections avoid it until it is heard
+        If the node has sent nothing since ``started_s``, new connections avoid it until it answers
         again.
         """
         if self.heard_s <= started_s < now_s() - TIMER_ERROR_S:
@@ -180,14 +196,14 @@ class Detector:
         self._node.failed_s, self.has_restarted = now_s(), False
 
     def release(self, prober: Prober) -> None:
-        """Close the standing connection, unless another prober has asked since this one."""
+        """Close the probe connection, unless another prober has requested a probe more recently."""
         if self._owner is prober:
             self._owner = None
             if os.getpid() not in self._runs:
                 self._close()
 
     def after_fork(self) -> None:
-        """In a forked child, forget the parent's questions and its standing connection."""
+        """In a forked child, forget the parent's pending probes and its probe connection."""
         self._questions, self._runs, self._standing = {}, {}, {}
         self._start_after_s = -math.inf
 
@@ -218,12 +234,12 @@ class Detector:
                 self._close()
             self._start_after_s = -math.inf
             self._runs.pop(pid, None)
-        # Start again if a question came in just as the loop ended.
+        # Restart the loop if another thread requested a probe just as it ended.
         for prober in [*self._questions.copy().values()][:1]:
             self._start(prober)
 
     async def _answer(self, prober: Prober, questions: list[Silence]) -> None:
-        """Probe the node, give the verdict if there is one, and answer the questions."""
+        """Probe the node, act on any failure, and pass the result to the waiting connections."""
         failure: LinkError | None = None
         if now_s() - self._probed_s > IDLE_S_MAX:
             self._close()
@@ -246,7 +262,10 @@ class Detector:
                 silence.on_answered(failure)
 
     async def _probe(self, prober: Prober, questions: list[Silence]) -> None:
-        """Get the node's state, and its reports on the silent connections. Raises a LinkError."""
+        """Ask the node whether it can serve, and what it is doing for each silent connection.
+
+        Raises a LinkError.
+        """
         named = [silence for silence in questions if silence.token]
         state = b""
         for start in range(0, len(named) or 1, TOKENS_MAX):
@@ -262,7 +281,11 @@ class Detector:
         self._on_state(prober, state, needs_majority=needs_majority)
 
     async def _reports(self, prober: Prober, tokens: list[bytes]) -> Any:
-        """Send ONCE PROBE and return its reply. Fall back to mode LOCAL if STATE is refused."""
+        """Send ONCE PROBE for the connections with these tokens, and return its reply.
+
+        Nodes before 0.10.0 refuse the mode STATE. They are asked again with the mode LOCAL, whose
+        reply lacks the node's state.
+        """
         reply = await self._request(prober, pack(b"ONCE", b"PROBE", self._mode, *tokens))
         if isinstance(reply, ReplyError) and self._mode == b"STATE":
             self._mode = b"LOCAL"
@@ -284,9 +307,10 @@ class Detector:
     # ---- Verdicts ----
 
     def _on_state(self, prober: Prober, state: bytes, *, needs_majority: bool) -> None:
-        """Act on the state that the node reports.
+        """Act on the state that the node reports: SERVING, ELECTING, UNAVAILABLE or STOPPING.
 
-        ELECTING is no reason to leave the node, because no other node could serve either.
+        Connections stay at a node that is ELECTING, because no other node could serve either until
+        there is a primary.
         """
         self.unavailable_s = (
             min(self.unavailable_s, now_s()) if state == b"UNAVAILABLE" else math.inf
@@ -297,18 +321,19 @@ class Detector:
             self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
-            # Drop the connections only if a request waits for a prompt reply. The node ends
-            # subscriptions itself, and blocked requests move only once another node serves.
+            # Make the connections leave only if some request needs a prompt reply. The other kinds
+            # can stay: the node closes its subscribers itself, and a blocked request such as BLPOP
+            # leaves once another node is known to serve.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:
             self.has_stopped, self.has_restarted = False, True
 
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
-        """Give the verdict on a node that a probe could not reach.
+        """Declare the node failed, because a probe could not reach it.
 
-        If connecting failed but no connection is waiting, keep the existing connections, because
-        the cause may be DNS or this host.
+        Existing connections stay if the probe got an error rather than a timeout, and none of them
+        is waiting for the node. They may still work, because the cause may be DNS or this host.
         """
         if is_silent := isinstance(failure, SilenceError):
             self._silent_s, self._silent_verdicts = now_s(), self._timeout_factor
@@ -318,9 +343,10 @@ class Detector:
         self._fail(prober, failure, drops=is_silent or has_waiters)
 
     def _suspect_if_due(self, prober: Prober) -> None:
-        """Suspect the node if a request is waiting and the node has been quiet for too long.
+        """Treat the node as probably failed if it has been silent too long while a request waits.
 
-        A suspicion moves only the connections that can be resumed safely.
+        Only the connections whose requests are safe to resend leave the node at this point. The
+        others wait for the full timeout.
         """
         question = self._early_question
         if question is None or question not in self._questions:
@@ -350,7 +376,8 @@ class Detector:
             except LinkError as error:
                 if type(error) is not LinkError:
                     raise
-                self._close()  # the node may have closed it long ago, so retry on a new one
+                # The node may have closed this idle connection long ago, so retry on a new one.
+                self._close()
         return await self._exchange(prober, request)
 
     async def _exchange(self, prober: Prober, request: bytes, *, may_log_in: bool = True) -> Any:
@@ -378,7 +405,7 @@ class Detector:
             connection.close()
 
     def _timeout_s(self, prober: Prober) -> float:
-        """Return the probe's timeout. It grows while the node is late, as it may be far away."""
+        """Return the probe's timeout. It grows after each timeout, as the node may be far away."""
         return prober.silence_s * min(self._timeout_factor, _TIMEOUTS_MAX)
 
     async def _wait(
@@ -386,9 +413,9 @@ class Detector:
     ) -> T:
         """Await one step of a probe: connecting, or reading the reply.
 
-        Raises SilenceError if the step times out and the node has been quiet for two timeouts.
-        ``can_go_on`` is True for a read, which can continue after a timeout. It is False for a
-        connect, which has to start over.
+        Raises SilenceError if the step times out, and the node has sent nothing on any connection
+        for twice the timeout. ``can_go_on`` is True for a read, which can continue after a timeout.
+        It is False for a connect, which has to start over.
         """
         started_s, timeout_s = now_s(), self._timeout_s(prober)
         wait_s = timeout_s if can_go_on else max(timeout_s, self._rest_s(timeout_s))
@@ -407,11 +434,14 @@ class Detector:
                 else:
                     wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
             else:
-                # Record the delay, unless it is the end of a hang, or the time to connect to a node
-                # that is answering otherwise.
+                # Let the timeouts adapt to this step's duration, with two exceptions. If the node
+                # was declared failed, the duration is the end of a hang and no normal delay. And a
+                # slow connect counts only if the node is silent on its other connections too.
                 if not self._silent_verdicts and (can_go_on or self.is_silent):
                     self.delays.record_probe(now_s() - started_s)
-                if can_go_on:  # a connect proves nothing: the kernel accepts for a frozen process
+                # Only a reply shows that the node is alive. A successful connect does not, because
+                # the kernel accepts connections even for a frozen process.
+                if can_go_on:
                     self.heard_s = now_s()
                     if self.heard_s - started_s <= prober.silence_s:
                         self._silent_verdicts = 0
@@ -425,9 +455,15 @@ class Detector:
         *,
         can_go_on: bool,
     ) -> T:
-        """Await a step for ``wait_s``, and suspect the node meanwhile if that is due."""
+        """Await a connect or read for up to ``wait_s``.
+
+        With adaptive timeouts, the wait is split into shorter ones. After each, ``_suspect_if_due``
+        may tell connections to leave the node early.
+        """
         until_s, short_s = now_s() + wait_s, self.delays.probe_after_s
-        if not can_go_on and short_s < math.inf:  # a connect gets only one short attempt
+        # A connect has to start over after a timeout, so it gets only one short attempt. That
+        # attempt lasts until the node would be suspected of having failed.
+        if not can_go_on and short_s < math.inf:
             short_s = self.delays.suspect_after_s - short_s
         is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)
         while is_due and not self.is_silent and (began_s := now_s()) + short_s < until_s:
@@ -440,10 +476,10 @@ class Detector:
         return await step(max(until_s - now_s(), TIMER_ERROR_S))
 
     def _rest_s(self, timeout_s: float) -> float:
-        """Return the time left until the node counts as silent.
+        """Return the time left until the node is declared failed for not answering.
 
-        That is two timeouts after the node's last byte, or after the oldest question began if that
-        is later.
+        The node gets twice ``timeout_s``. That time starts at its last byte, or when the
+        longest-waiting connection began to wait, whichever is later.
         """
         waits_s = [silence.started_s for silence in self._questions.copy()]
         return max(self.heard_s, min(waits_s, default=now_s())) + 2 * timeout_s - now_s()

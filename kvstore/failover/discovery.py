@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 NODES: Final = pack(b"ONCE", b"NODES")
 REFRESH_INTERVAL_S: Final = 1.0
-RECHECK_ROUNDS: Final = 5  # an unreachable address is retried once in this many rounds
+RECHECK_ROUNDS: Final = 5  # an unreachable address is retried once in this many refreshes
 
 
 class DiscoveringCluster(KnownCluster):
@@ -36,22 +36,24 @@ class DiscoveringCluster(KnownCluster):
     def __init__(self, given: list[KnownNode]) -> None:
         super().__init__(given)
         self.learned: list[KnownNode] = []
-        # Whether a learned node has ever answered. Absent until the refresher has tried it.
+        # For each discovered address, whether it has ever answered. There is no entry until the
+        # address has been tried.
         self.is_reachable: dict[KnownNode, bool] = {}
-        # For each given address, the address that the node behind it advertises.
+        # For each configured address, the address that the node behind it advertises.
         self._leads_to: dict[KnownNode, KnownNode] = {}
         self._misrouting: frozenset[KnownNode] = frozenset()
-        # The last source and reply. Most connections get the same reply, which is then not parsed
-        # again.
+        # The last reply to ONCE NODES, and the node that gave it. Most new connections get the same
+        # reply, which is then not parsed again.
         self._last_learned: tuple[KnownNode, Any] | None = None
 
     def is_known(self, node: KnownNode) -> bool:
         return node in self.given or self.is_reachable.get(node, False)
 
     def on_connect(self, node: KnownNode, reply: Any) -> KnownNode:
-        """Learn from a new connection's reply to ``NODES``. Return the node's own address.
+        """Update the list of nodes from a new connection's reply to ONCE NODES.
 
-        A node before 0.8.0 answers with an error, which is ignored.
+        Returns the address that the connected node advertises, which differs from ``node`` behind a
+        load balancer. A node before 0.8.0 answers with an error, which is ignored.
         """
         if not isinstance(reply, Exception) and (node, reply) != self._last_learned:
             self.learn(node, reply)
@@ -64,16 +66,16 @@ class DiscoveringCluster(KnownCluster):
             self._update_nodes()
 
     def learn(self, source: KnownNode, reply: Any) -> None:
-        """Replace the learned nodes by those in a reply to ``NODES``."""
+        """Replace the discovered nodes by those in a reply to ONCE NODES."""
         named = self.parse(source, reply)
         self._last_learned = source, reply
         if named and source in self.given and source not in named:
             previous, self._leads_to[source] = self._leads_to.get(source, named[0]), named[0]
             if previous is not named[0] and previous in named:
                 self.on_misrouted(source)
-        # A node lists itself first. If the user gave that node under another name, move its own
-        # address to the end, because it is useless when the node fails. After a reply from a
-        # learned node, keep the existing order.
+        # The reply names the answering node first. If we reached that node at a configured address,
+        # move its advertised address to the end: it leads to the same node, and so is the worst
+        # choice in a failover. If we reached it at a discovered address, keep the existing order.
         if source in self.given:
             named = named[1:] + named[:1]
         else:
@@ -124,7 +126,7 @@ def _is_loopback(host: str) -> bool:
 
 
 class Refresher:
-    """Keeps a cluster's list current. The driver calls ``refresh`` every REFRESH_INTERVAL_S."""
+    """Keeps the list of a cluster's nodes current. Call ``refresh`` every REFRESH_INTERVAL_S."""
 
     def __init__(self, cluster: DiscoveringCluster) -> None:
         self._cluster = cluster
@@ -134,7 +136,7 @@ class Refresher:
         self.last_error = ""  # the error of the last node that failed
 
     async def refresh(self) -> bool:
-        """Ask for the list, and try its new addresses. Returns whether a node has answered."""
+        """Fetch the list of nodes, and test its new addresses. Return whether any node answered."""
         retries, self._rounds = self._rounds % RECHECK_ROUNDS == 0, self._rounds + 1
         if not await self._ask_any_node():
             return False
@@ -165,7 +167,7 @@ class Refresher:
         return False
 
     async def _check_learned(self, *, retries: bool) -> None:
-        """Test each learned address that has never answered, before a request depends on it."""
+        """Test each discovered address that has never answered, before a failover depends on it."""
         cluster = self._cluster
         for node in cluster.learned:
             state = cluster.is_reachable.get(node)
@@ -187,7 +189,7 @@ class Refresher:
                 self._io_close(connection)
 
     def close(self) -> None:
-        """Close the connection that is kept between rounds."""
+        """Close the connection that is kept open from one refresh to the next."""
         source, self._source = self._source, None
         if source is not None:
             self._io_close(source[1])
@@ -195,7 +197,7 @@ class Refresher:
     # ---- From the driver ----
 
     def _is_needed(self) -> bool:
-        """Whether the current refresh should continue. A driver may end it early."""
+        """Whether the current refresh should continue. A subclass may end it early."""
         return True
 
     def _io_new_connection(self, node: KnownNode) -> Any:

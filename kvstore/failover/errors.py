@@ -1,6 +1,7 @@
-"""The failures of a connection, and which of them a node's error reply stands for.
+"""The ways in which a connection can fail, and functions that classify a node's error replies.
 
-Applications never see these errors, because each driver translates them into its own.
+Applications never see these exceptions, because ``kvstore.redis`` and the proxy translate them into
+their own errors.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class SilenceError(NodeUnavailableError):
 
 
 class NotServingError(NodeUnavailableError):
-    """A node with data says that it can't serve now, as while it starts or has no primary."""
+    """A node says that it can't serve now, for example because it is starting or has no primary."""
 
 
 class RefusedError(LinkError):
@@ -51,7 +52,7 @@ class DeadlineError(Exception):
 
 
 class GaveUpError(Exception):
-    """No node has taken over the connection. The text says why."""
+    """The failover has given up, because no node could serve the connection. The text says why."""
 
 
 class ConnectTimeoutError(GaveUpError):
@@ -59,11 +60,11 @@ class ConnectTimeoutError(GaveUpError):
 
 
 class UnresumableError(Exception):
-    """A write in flight can't be resumed: it took effect once or not at all."""
+    """A write in flight can't be retried safely, and it is unknown whether it took effect."""
 
 
 def failure_of_reply(text: str) -> LinkError:
-    """Classify an error reply to a request that the driver itself has sent."""
+    """Classify an error reply to one of the client's internal requests, such as a probe."""
     kind = error_kind(text)
     is_witness = kind in (ErrorKind.WITNESS_HAS_NO_DATA, ErrorKind.WITNESS_HAS_NO_USERS)
     if text.startswith("MOVED ") or is_witness:
@@ -86,12 +87,12 @@ def failure_of_os_error(error: BaseException) -> type[LinkError]:
 
 
 def is_expired_batch(text: str) -> bool:
-    """Whether an error reply says that the rest of the batch was refused."""
+    """Whether this is EXPIRED: the node executed neither this request nor the later ones."""
     return text.startswith("EXPIRED ") and error_kind(text) is ErrorKind.EXPIRED_BATCH
 
 
 def is_interrupted_batch(text: str) -> bool:
-    """Whether an error reply says that the batch must be resumed elsewhere."""
+    """Whether this is the error RESUME, which tells the client to reconnect and retry."""
     return text.startswith("RESUME ") and error_kind(text) is ErrorKind.INTERRUPTED_BATCH
 
 
@@ -101,7 +102,7 @@ def is_unknown_subcommand(text: str) -> bool:
 
 
 def is_lost_reply(text: str) -> bool:
-    """Whether this is REPLYLOST: the cluster did not keep the reply for the resumed batch."""
+    """Whether this is REPLYLOST: a request was retried, but its first reply was not kept."""
     return text.startswith("REPLYLOST ") and error_kind(text) in (
         ErrorKind.REPLY_LOST,
         ErrorKind.REPLY_LOST_AFTER_EXECUTION,
@@ -110,5 +111,5 @@ def is_lost_reply(text: str) -> bool:
 
 
 def was_executed(lost_reply: str) -> bool:
-    """Whether the request of a lost reply is known to have been executed."""
+    """Whether a REPLYLOST error says that the request was definitely executed."""
     return error_kind(lost_reply) is ErrorKind.REPLY_LOST_AFTER_EXECUTION

@@ -1,18 +1,19 @@
-"""``Handshakes``: lets a bounded number of a process' connections connect at a time.
+"""``Handshakes``: limits how many connections of a process connect at the same time.
 
 After a node fails, all connections need the next node at once. If they dialled together, each
 handshake would take as long as all of them, and time out. So they queue for a *turn*, which is the
 right to perform a handshake.
 
-Rule 1: a few handshakes begin, and each one that ends raises the limit by one, as in TCP's slow
-start. So a busy node gets a short queue, a distant node is soon dialled at full speed, and later
-handshakes can resume the first TLS session.
+Rule 1: only a few handshakes run at first, and each one that ends raises the limit by one, as in
+TCP's slow start. So a busy node is not flooded, and a distant node is soon dialled at full speed.
+Later handshakes can also resume the TLS session of the first.
 Rule 2: connections that have a request go before idle ones.
 Rule 3: the queue is FIFO until a caller gives up, and then LIFO until it is empty. Otherwise, in a
 queue that takes longer than the callers' timeout, every caller would get its turn just too late and
 queue again. A caller that has already waited longer than those that gave up still goes first.
-Rule 4: a connection never waits for a turn that its own waiting would block. That is why each
-event loop has its own queue (``KnownCluster.handshakes``), and why ``join`` can skip the queue.
+Rule 4: a connection must not block the thread that runs the handshake it is waiting for, or both
+would hang. So each event loop has its own queue (``KnownCluster.handshakes``), and a blocking
+connection skips the queue if its thread is in a handshake already.
 
 There is no lock, because each change is one atomic list operation. At worst, a race admits one
 connection too many.
@@ -31,8 +32,11 @@ from kvstore.failover.clock import now_s
 
 HANDSHAKES_MIN: Final = 4
 HANDSHAKES_MAX: Final = 32
-TURN_S_MAX: Final = 5.0  # a turn is ended after this, in case an exception leaked it
-# A caller that has waited this many times as long as those that gave up must have a longer timeout.
+# After this long, a handshake no longer counts against the limit of concurrent handshakes. An
+# exception may have kept it from releasing its slot.
+TURN_S_MAX: Final = 5.0
+# A caller that has waited this many times as long as the callers that timed out evidently has a
+# longer timeout. So it is served first even while the queue is LIFO.
 _PATIENT_FACTOR: Final = 1.2
 
 
@@ -42,7 +46,7 @@ class Turn:
     def __init__(self, queue: Handshakes) -> None:
         self.queue, self.thread = queue, threading.get_ident()
         self.joined_s, self.has_request = now_s(), False
-        self.began_s: float | None = None  # None while it waits
+        self.began_s: float | None = None  # when the handshake was allowed to begin, if it was
         self.wake: Callable[[], None] = lambda: None
 
 
@@ -53,13 +57,16 @@ class Handshakes:
         self._begun: list[Turn] = []
         self._with_request, self._idle = deque[Turn](), deque[Turn]()
         self._limit = HANDSHAKES_MIN
-        self._timeout_s = 0.0  # the longest wait of a request that gave up; 0 keeps FIFO order
+        # An estimate of the callers' timeout: the longest wait after which one of them gave up. The
+        # queue is FIFO while this is 0, and LIFO otherwise.
+        self._timeout_s = 0.0
 
     def join(self, turn: Turn, *, has_request: bool, is_blocking: bool = False) -> None:
         turn.has_request = has_request
         if is_blocking and any(each.thread == turn.thread for each in self._begun.copy()):
-            # This thread already has a turn, so waiting could deadlock. That happens in a
-            # finalizer, or in a greenlet whose wait would block the other greenlets.
+            # This thread is in the middle of another handshake, which could not finish while the
+            # thread waits here. So skip the queue. This can happen in a finalizer, or with
+            # greenlets that share a thread.
             turn.began_s = now_s()
         else:
             (self._with_request if has_request else self._idle).append(turn)
@@ -73,7 +80,10 @@ class Handshakes:
             self._with_request.append(turn)
 
     def on_gave_up(self, turn: Turn) -> None:
-        """Record how long a caller waited before it gave up. This makes the queue LIFO."""
+        """Record how long a caller waited before it gave up, and switch the queue to LIFO.
+
+        The oldest waiters would probably time out too, so the newest are served first.
+        """
         if turn.has_request:
             self._timeout_s = max(self._timeout_s, now_s() - turn.joined_s)
 
@@ -90,7 +100,7 @@ class Handshakes:
             self._limit = HANDSHAKES_MIN
 
     def end_overdue(self) -> None:
-        """End the turns that have lasted too long. Their handshakes may go on."""
+        """Free the slots of handshakes that have run for over TURN_S_MAX, without aborting them."""
         overdue_s = now_s() - TURN_S_MAX
         for turn in self._begun.copy():
             if turn.began_s is not None and turn.began_s < overdue_s:
@@ -99,15 +109,16 @@ class Handshakes:
 
     def _admit(self) -> None:
         for waiting in (self._with_request, self._idle):
-            # Either error means that the queue is empty, or that another thread has taken this
-            # turn.
+            # IndexError means that the queue is empty. ValueError means that another thread has
+            # just removed the same entry.
             with suppress(IndexError, ValueError):
                 while len(self._begun) < self._limit:
                     turn = waiting[0]
                     if now_s() - turn.joined_s < _PATIENT_FACTOR * self._timeout_s:
                         turn = waiting[-1]
-                    # Mark the turn as begun before removing it. Otherwise an exception in between
-                    # could leave its connection waiting forever.
+                    # Set ``began_s``, which the connection is waiting for, before removing its
+                    # entry from the queue. In the other order, an exception in between would leave
+                    # the connection waiting forever.
                     turn.began_s = now_s()
                     waiting.remove(turn)
                     self._begun.append(turn)
@@ -118,9 +129,10 @@ class Handshakes:
 
 
 class ThreadWaiter:
-    """Blocks a thread until its turn comes.
+    """Blocks a thread until its connection may begin its handshake.
 
-    It uses a bare lock, because an asynchronous exception could leave an ``Event``'s lock held.
+    It uses a bare lock, because an exception from a signal handler could leave an ``Event``'s
+    internal lock held.
     """
 
     def __init__(self) -> None:
@@ -136,7 +148,7 @@ class ThreadWaiter:
 
 
 class TaskWaiter:
-    """Suspends a task until its turn comes.
+    """Suspends a task until its connection may begin its handshake.
 
     It avoids ``asyncio.timeout``, which works by cancelling the application's task.
     """

@@ -1,12 +1,15 @@
-"""``Link``: a connection to one node, which waits for replies as long as the node is working on them.
+"""``Link``: a connection to one node, which waits for a reply as long as the node works on it.
 
-When the node is silent, the link asks the failure detector why: see ``detector.py`` and ``silence.py``.
+When the node is silent, the link asks the failure detector why: see ``detector.py`` and
+``silence.py``.
 
 Rule 1: no request has a timeout of its own. Only a step of the handshake can time out.
-Rule 2: a link never decides by itself that its node has failed. It leaves after the detector's
-verdict, and also after a mere suspicion if moving is safe.
+Rule 2: a link never decides by itself that its node has failed. It leaves when the detector has
+declared the node failed. If its requests are safe to resend, it leaves as soon as the detector
+suspects a failure.
 Rule 3: a blocked request, such as BLPOP, leaves a node that cannot serve only when another node is
-known to serve. Searching blindly would end in an error after the failover timeout.
+known to serve. If it left during an outage of the whole cluster, it would find no node and fail
+after the failover timeout, although it could have gone on waiting.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 Reader = Callable[[float], Awaitable[Any]]
 
 TIMEOUT_MIN_S: Final = 0.001  # 0 would make a socket non-blocking
-_POLLS_PER_TIMEOUT: Final = 10  # the polling rate while it waits for the detector
+# While a connection waits for the result of a probe, it polls this often per silence timeout.
+_POLLS_PER_TIMEOUT: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +52,19 @@ class FailoverOptions:
     failover_s: float = FAILOVER_TIMEOUT_S
     keeps_watches: bool = True
     connect_timeout_s: float | None = None
-    accepts_rebuilt_cluster: bool = False  # see ``KnownCluster.is_replaced_by``
+    # Whether to accept a new cluster id at the configured addresses, as after a restore from
+    # backup. ``KnownCluster.is_replaced_by`` has the conditions.
+    accepts_rebuilt_cluster: bool = False
     is_adaptive: bool = False  # adapt the timeouts to measured delays, up to ``silence_s``
 
     @property
     def first_wait_s(self) -> float:
-        """How long a connection waits for a reply before it first asks the detector."""
+        """How long a connection waits for a reply before it first has the node probed."""
         return min(SILENCE_S_MIN, self.silence_s) if self.is_adaptive else self.silence_s
 
 
 class Link:
-    """The connection to the current node. ``FailoverConnection`` adds the move to the next."""
+    """A connection to one node. The subclass ``FailoverConnection`` adds the failover."""
 
     def __init__(
         self, cluster: KnownCluster, session: Session, options: FailoverOptions, /, **others: Any
@@ -66,43 +72,51 @@ class Link:
         """Create an unconnected link. ``others`` are passed on to the next base class."""
         self._cluster, self._session, self._options = cluster, session, options
         self._node = cluster.node_in_use
-        self._own_address = self._node  # differs from ``_node`` behind a load balancer
-        # The node's epochs at the time of connecting. The detector replaces them to make
-        # connections leave.
+        # The address that the node advertises. It differs from ``_node`` behind a load balancer.
+        self._own_address = self._node
+        # Copies of the node's two marker objects, taken when connecting. The failure detector
+        # replaces the node's markers when the node fails, so a mismatch tells this connection to
+        # leave.
         self._epoch: object = None
         self._verdict_epoch: object = None
         self._is_ready = False  # connected, and with its state restored
         self._unsent: bytes | memoryview = b""
         self._heard_s = 0.0  # when a byte was last sent or received
-        self._silence: Silence | None = None  # set from the first timeout until a byte arrives
+        # The results of the probes about this connection. It is created when a wait for the node
+        # times out, and cleared when a byte arrives.
+        self._silence: Silence | None = None
         self._outage: Outage | None = None
         super().__init__(**others)
 
     def _use_node(self, node: KnownNode) -> None:
-        """Make this the current node, whose detector's verdicts apply from now on."""
+        """Make this the current node, and ignore the failures that were detected there earlier."""
         self._node = self._own_address = node
         self._epoch, self._verdict_epoch = node.epoch, node.verdict_epoch
 
     def _forget_link(self) -> None:
-        """Reset the per-socket state, because the driver is closing the socket."""
+        """Reset the per-socket state, because the socket is being closed."""
         self._is_ready = False
         self._unsent, self._session.token, self._silence = b"", b"", None
 
     def _is_listening(self) -> bool:
-        """Whether the connection receives pushed messages, which a move would lose.
+        """Whether the connection receives pushed messages, some of which a failover would lose.
 
-        Such a connection ignores general verdicts, and moves only if its own probe finds a failure.
+        Such a connection does not leave its node just because the other connections are told to. It
+        leaves only if a probe that it has requested itself finds a failure.
         """
         return self._session.is_streaming
 
     def _is_safe_to_move(self) -> bool:
-        """Whether moving loses nothing, so that a mere suspicion is enough to leave the node."""
+        """Whether a failover would neither repeat a request nor lose state.
+
+        If so, the connection leaves its node as soon as the detector suspects a failure.
+        """
         state = self._session.state
         loses_watches = bool(state.watches) and not self._options.keeps_watches
         return self._session.is_safe_to_move and not (state.is_tracking or loses_watches)
 
     def _has_partial_frame(self) -> bool:
-        """Whether part of a message has arrived. The rest is then due as promptly as a reply."""
+        """Whether only part of a pushed message has arrived, so that more bytes are due at once."""
         return False
 
     # ---- Requests and replies ----
@@ -132,7 +146,7 @@ class Link:
     ) -> Any:
         """Call ``read`` until it succeeds, for as long as the node and the connection live.
 
-        ``first_error`` is the error of a read that the driver has already tried.
+        If the caller has already tried a read that failed, it passes that error as ``first_error``.
         """
         while True:
             try:
@@ -149,9 +163,10 @@ class Link:
             self._on_silence(deadline)
 
     async def _ask(self, data: bytes, deadline: Deadline, count: int = 1) -> list[Any]:
-        """Send the driver's own requests, and return ``count`` replies.
+        """Send internal requests, such as those of the handshake, and return ``count`` replies.
 
-        An error reply is returned as a ReplyError, unless it says that the node can't serve.
+        An error reply is returned as a ReplyError. But if it says that the node can't serve, it is
+        raised.
         """
         self._unsent = data
         self._on_sent()
@@ -168,7 +183,7 @@ class Link:
         return replies
 
     async def _require(self, request: bytes, deadline: Deadline) -> Any:
-        """Send one of the driver's own requests and return its reply. An error reply is raised."""
+        """Send one internal request and return its reply. An error reply is raised."""
         (reply,) = await self._ask(request, deadline)
         if isinstance(reply, ReplyError):
             raise reply
@@ -177,7 +192,7 @@ class Link:
     # ---- Finding out why the node is silent ----
 
     def _next_wait_s(self) -> float:
-        """How long to wait for bytes before ``_on_silence`` is due."""
+        """How long the next read may wait before the connection checks on the node again."""
         silence = self._silence
         if silence is None:
             return (
@@ -189,7 +204,11 @@ class Link:
 
     @property
     def _may_fail_over_early(self) -> bool:
-        """Whether timeouts are adaptive, a prompt reply is due, and there is another node to use."""
+        """Whether this connection may leave a silent node before the full silence timeout.
+
+        That requires adaptive timeouts, another node to go to, and a request that should be
+        answered at once, unlike BLPOP.
+        """
         is_prompt = not (self._is_ready and self._session.is_blocked)
         return self._options.is_adaptive and is_prompt and len(self._cluster.nodes) > 1
 
@@ -214,7 +233,7 @@ class Link:
         deadline.check()
 
     def _begin_silence(self) -> Silence:
-        """Return the record of the current silence, and create it if there is none."""
+        """Return the ``Silence`` that collects the probes' results, creating it if needed."""
         silence, session = self._silence, self._session
         if silence is None:
             is_due = session.is_reply_due or self._has_partial_frame()
@@ -224,14 +243,17 @@ class Link:
                 session.token,
                 awaits_reply=is_due or not self._is_ready,
                 needs_majority=not (self._is_ready and session.is_blocked),
-                # The grace period doubles with each connection that was declared dead, in case the
-                # network is merely slow.
+                # Each time this connection was declared dead since it last worked, wait twice as
+                # long before doing so again. The network may merely be slow.
                 backoff=1 << (self._outage.dead_connections if self._outage else 0),
             )
         return silence
 
     def _check_silence(self, silence: Silence) -> None:
-        """Raise the failure that the detector has found, if any. Otherwise ask again when due."""
+        """Raise a LinkError if the probes show that the node or this connection has failed.
+
+        Otherwise request the next probe, if one is due.
+        """
         if silence.node_failure is not None or self._is_outdated():
             raise VerdictError(str(silence.node_failure or self._node.detector.verdict or "forked"))
         if silence.is_misrouted:
@@ -240,13 +262,16 @@ class Link:
         waited_s = now_s() - silence.started_s + TIMER_ERROR_S
         if not (self._is_ready or silence.token) and waited_s >= self._step_timeout_s():
             raise SilenceError(f"{self._node}: no answer")
-        # Without a report from the node, a slow request cannot be told from a dead connection.
-        # After the failover timeout, assume a dead connection, because resuming is safe either way.
+        # If no probe has brought news of this connection, a slow request cannot be told from a dead
+        # connection. After the failover timeout, assume that the connection is dead. A wrong guess
+        # is harmless, because the cluster detects the retry.
         is_overdue = waited_s >= self._options.failover_s * silence.backoff
         if silence.is_dead if silence.has_report else is_overdue and silence.needs_majority:
             raise DeadConnectionError("the connection is dead, although its node works")
         if silence.is_answered and not (silence.needs_majority or silence.is_suspect):
-            self._outage = None  # the node has the blocked request, so the outage is over
+            # The node is healthy and the request is merely blocked, as in BLPOP. So any earlier
+            # failover has succeeded, and its failures can be forgotten.
+            self._outage = None
         alternatives = self._alternatives(silence)
         if any(node.detector.served_s > self._node.detector.unavailable_s for node in alternatives):
             raise VerdictError(f"{self._node} can't serve: see kv-cluster status")
@@ -256,16 +281,20 @@ class Link:
                 node.detector.ask(self._io_prober())
 
     def _alternatives(self, silence: Silence) -> list[KnownNode]:
-        """Return the other nodes if this one cannot serve and the request may move. Else []."""
+        """Return the nodes to which a blocked request could move from a node that can't serve.
+
+        The list is empty if the current node can serve, or if moving would be unsafe.
+        """
         is_stuck = silence.is_answered and self._node.detector.unavailable_s < math.inf
         if is_stuck and not self._is_listening() and self._is_safe_to_move():
             return [node for node in self._cluster.nodes if node is not self._node]
         return []
 
     def _is_outdated(self) -> bool:
-        """Whether the detector has told this connection to leave its node.
+        """Whether the failure detector has told this connection to leave its node.
 
-        A connection that receives pushed messages ignores this, and relies on its own probes.
+        Always False for a subscriber, which could lose messages by leaving. It leaves only if a
+        probe that it has requested itself finds a failure.
         """
         node = self._node
         if self._epoch is node.epoch or self._is_listening():

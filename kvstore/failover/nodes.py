@@ -1,7 +1,8 @@
 """Node addresses, the choice of a node, and what a process knows about each node.
 
-All connections of a process share one ``KnownNode`` for each address, and with it one failure detector.
-There is no lock, because a fork could leave one held. Instead, each update is a single assignment.
+All connections of a process share one ``KnownNode`` for each address, and with it one failure
+detector. There is no lock, because a fork could leave one held. Instead, each update is a single
+assignment.
 """
 
 from __future__ import annotations
@@ -35,11 +36,14 @@ class KnownNode:
 
     host: str
     port: int
-    failed_s: float = float("-inf")  # when it last refused a connection or was judged failed
-    # A marker object that is replaced whenever the detector suspects the node or judges it failed.
-    # A connection that was opened under an earlier marker reconnects before it sends.
+    # When the node last refused a connection, or the failure detector found it failed.
+    failed_s: float = float("-inf")
+    # A marker object that the failure detector replaces whenever it finds or suspects that the node
+    # has failed. Each connection remembers the marker from when it was opened, and so can tell that
+    # it should reconnect.
     epoch: object = field(default_factory=object)
-    verdict_epoch: object = field(default_factory=object)  # not replaced by a mere suspicion
+    # Like ``epoch``, but replaced only if the failure is certain, and not just suspected.
+    verdict_epoch: object = field(default_factory=object)
     detector: Detector = field(init=False)
 
     def __post_init__(self) -> None:
@@ -49,19 +53,26 @@ class KnownNode:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def drop_connections(self, *, is_certain: bool = True) -> None:
-        """Tell the connections to leave. Unless ``is_certain``, only those that can move safely."""
+        """Tell the connections to leave this node.
+
+        If the failure is not certain, only those whose requests are safe to resend will leave.
+        """
         if is_certain:
             self.verdict_epoch = object()
         self.epoch = object()
 
 
 class IdleSession(NamedTuple):
-    """A session that no connection uses."""
+    """An ONCE session that no connection is using, and that is kept for reuse."""
 
     id: int
-    batch: int  # the number of its last batch
-    last_pop: Callable[[], object]  # a weak reference to its last ``Pop``
-    pid: int  # the owner, checked because uWSGI forks without calling ``_after_fork``
+    batch: int  # the number of the last batch of requests that was sent in the session
+    # A weak reference to the session's last ``Pop``. While that object is alive, its element may
+    # still have to be put back, so the session must not be reused.
+    last_pop: Callable[[], object]
+    # The process that owns the session, which a forked child must not use. ``_after_fork`` is not
+    # enough to ensure that, because uWSGI forks without calling it.
+    pid: int
 
 
 class KnownCluster:
@@ -70,20 +81,22 @@ class KnownCluster:
     def __init__(self, nodes: list[KnownNode]) -> None:
         self.given = nodes
         self.nodes = nodes  # in order of preference; discovery replaces the list
-        # The given addresses that turned out to be load balancers. They are tried last.
+        # The configured addresses that turned out to be load balancers. They are tried last.
         self.balancers: frozenset[KnownNode] = frozenset()
-        self.id: str | None = None  # as reported by the first node that was reached
+        self.id: str | None = None  # the cluster id, from the first node that was reached
         # Whether the last server that was reached supports ONCE sessions. None before the first
         # connection.
         self.has_sessions: bool | None = None
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
         self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
-        # Abandoned writes: the batch number, by session id, of each session that was closed with a
-        # write in flight. An entry stays until that batch is fenced.
+        # The writes that were still unanswered when their connection was closed, as a map from
+        # session id to batch number. A node could still execute them late. An entry stays until
+        # ONCE FENCE has ruled that out.
         self.abandoned: dict[int, int] = {}
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
-        # The node in use, and its ``failed_s`` at the time when it was chosen.
+        # The node that connections should use, and its ``failed_s`` when it was chosen. If that
+        # time has changed, the node has failed since, and a new one is chosen.
         self._chosen: tuple[KnownNode, float] | None = None
 
     def handshakes(self, *, is_blocking: bool) -> Handshakes:
@@ -111,8 +124,9 @@ class KnownCluster:
     def best_node(self, rounds: Callable[[KnownNode], int] = lambda _: 0) -> KnownNode:
         """Return the node that a connection should try next.
 
-        That is the node in use, unless it is silent or this connection has tried it more often than
-        another node. ``rounds`` returns how often the connection has tried a node.
+        The first choice is ``node_in_use``, which all connections share. Another node is chosen if
+        that one has stopped answering, or if this connection has already tried it more often.
+        ``rounds`` returns how often the connection has tried a node.
         """
         in_use = self.node_in_use
         return min(
@@ -127,11 +141,14 @@ class KnownCluster:
         return node in self.balancers, not node.detector.has_restarted, node.failed_s
 
     def is_known(self, node: KnownNode) -> bool:
-        """Whether the address is known to lead to this cluster, so that its refusal counts."""
+        """Whether the address is known to lead to this cluster.
+
+        A login or TLS error is reported to the caller only if it comes from such an address.
+        """
         return node in self.given
 
     def on_misrouted(self, node: KnownNode) -> None:
-        """Note that this address leads to several nodes. Only discovery acts on that."""
+        """Note that this address is a load balancer. Only ``DiscoveringCluster`` acts on that."""
 
     def check_id(self, node: KnownNode, cluster_id: str) -> None:
         """Raise a LinkError if the node's cluster id differs from the first one seen."""
@@ -140,29 +157,33 @@ class KnownCluster:
                 f"{node} belongs to another cluster now (if yours was rebuilt or restored, restart"
                 " this process)"
             )
-        if self.id is None:  # share the abandoned writes with other URLs for the same cluster
+        # Share the list of unanswered writes with all other URLs that lead to this cluster, so that
+        # their connections also rule out a late execution before they go on.
+        if self.id is None:
             self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id
 
     def is_replaced_by(self, cluster_id: str, answers: Mapping[KnownNode, str | None]) -> bool:
-        """Whether the cluster ``cluster_id`` has replaced ours at the same addresses.
+        """Whether our cluster was rebuilt or restored, and now has the id ``cluster_id``.
 
-        ``answers`` has the cluster id that each node reported. At least half of the given addresses
-        must report the new id, and no node anything else. So one reused address of three is not
-        enough, even while the other two are down.
+        ``answers`` has the cluster id that each node reported. At least half of the configured
+        addresses must report the new id, and no node may report anything else. So if another
+        cluster takes over just one of three addresses, it is not accepted even while the other two
+        are down.
         """
         count = sum(answers.get(node) == cluster_id for node in self.given)
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
 
 
 def cluster_id_of(token: bytes) -> str:
-    """Return the cluster id, which is the first part of a connection's token."""
+    """Return the cluster id from a token, the string by which a node identifies a connection."""
     return token.partition(b":")[0].decode(errors="replace")
 
 
 _nodes: Final[dict[Address, KnownNode]] = {}
 _clusters: Final[dict[tuple[Address, ...], KnownCluster]] = {}
-_abandoned: Final[dict[str, dict[int, int]]] = {}  # abandoned writes, by cluster id
+# The ``KnownCluster.abandoned`` dict of each cluster id, shared by all URLs of that cluster.
+_abandoned: Final[dict[str, dict[int, int]]] = {}
 
 
 def shared_node(address: Address) -> KnownNode:
@@ -171,7 +192,7 @@ def shared_node(address: Address) -> KnownNode:
 
 
 def shared_cluster(host: str, port: int | str, others: str | Iterable[str]) -> KnownCluster:
-    """This process' ``KnownCluster`` for a first node and the option ``nodes``."""
+    """Return the process-wide ``KnownCluster`` for the node ``host:port`` and ``others``."""
     addresses = tuple(dict.fromkeys([(host, int(port)), *parse_nodes(others)]))
     return _clusters.setdefault(addresses, KnownCluster([shared_node(each) for each in addresses]))
 
@@ -214,8 +235,8 @@ def split_url(url: str) -> tuple[str, list[str]]:
     for each in urls:
         if (match := _URL.fullmatch(each)) is None:
             return url, []  # let redis-py report what is wrong with the URL
-        # Refuse further nodes after the path. redis-py would silently ignore them, and the database
-        # too.
+        # Refuse a URL such as redis://a/0,b/0. redis-py would silently ignore both the second node
+        # and the database number.
         if re.match(r"//|[^?#]*[,;]|.*[,\s]rediss?://", match[3]):
             raise ValueError("name all nodes in one URL, as in redis://a:6379,b:6379,c:6379/0")
         hosts += re.split("[,;]", match[2])

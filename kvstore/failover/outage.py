@@ -19,7 +19,7 @@ from kvstore.failover.errors import (
 from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.silence import Silence
 
-PAUSE_S: Final = 0.05  # after each round through all nodes
+PAUSE_S: Final = 0.05  # the pause grows by this much each time that all nodes have been tried
 PAUSE_MAX_S: Final = 0.2
 _BREAKS_PER_ROUND: Final = 2
 _TIMEOUTS_PER_ROUND: Final = 4
@@ -30,8 +30,9 @@ class Deadline:
     """The end of a caller's timeout, on the clock of ``now_s``."""
 
     at_s: float
-    # True for a poll, which leaves the connection open when its time is up. A poll also lets a
-    # connection attempt finish, because otherwise short polls would never get through a failover.
+    # True if the caller is only polling, as in ``get_message(timeout=0.1)``. The connection then
+    # stays open when the time is up. A connection attempt may also run past such a deadline, or a
+    # caller with short polls would never complete a failover.
     is_poll: bool = False
 
     @classmethod
@@ -43,11 +44,11 @@ class Deadline:
         return cls((started_s or now_s()) + timeout_s, is_poll)
 
     def limit(self, duration_s: float) -> float:
-        """``duration_s``, or the time left if that is less."""
+        """Return ``duration_s``, or the time left until the deadline if that is less."""
         return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
-        """Return the deadline for a connection attempt. A poll's deadline does not limit that."""
+        """Return the deadline for a connection attempt, which is unlimited if the caller polls."""
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:
@@ -60,18 +61,21 @@ class Outage:
 
     def __init__(self, cluster: KnownCluster) -> None:
         self.last_failure: LinkError | None = None
-        self.refusal: RefusedError | None = None  # the most recent refusal
+        # The last error that waiting won't cure, such as a wrong password or certificate.
+        self.refusal: RefusedError | None = None
         # The cluster id that each node reported at the last attempt, or None if it answered but
         # could not serve.
         self.cluster_ids: dict[KnownNode, str | None] = {}
-        self.has_logged_in = False  # whether any node with data has accepted the login
+        self.has_logged_in = False  # whether any node, except a witness, has accepted the login
         self.dead_connections = 0
         self.timeouts: Counter[KnownNode] = Counter()  # how many handshakes timed out at each node
-        # A question that the detector should answer before the next attempt.
+        # A pending probe of the node that has just failed. The next connection attempt waits for
+        # its result, which decides whether to try that node again.
         self.question: Silence | None = None
         self._cluster = cluster
         self._failures: Counter[KnownNode] = Counter()
-        self._refusals: Counter[KnownNode] = Counter()  # verdicts count as refusals too
+        # How often each node refused the connection, or was declared failed by the detector.
+        self._refusals: Counter[KnownNode] = Counter()
         self._elapsed_s = self._wait_s = 0.0
         self._wait_began_s = now_s()
 
@@ -81,7 +85,11 @@ class Outage:
         return self._elapsed_s + min(now_s() - self._wait_began_s, longest_wait_s(self._wait_s))
 
     def begin_wait(self, timeout_s: float) -> None:
-        """Note that a wait begins, so that ``elapsed_s`` can discount a pause that overruns it."""
+        """Note that a wait of at most ``timeout_s`` begins.
+
+        If it takes much longer, this process must have been paused, and ``elapsed_s`` leaves out
+        the excess.
+        """
         self._elapsed_s, self._wait_s, self._wait_began_s = self.elapsed_s, timeout_s, now_s()
 
     def add(self, node: KnownNode, failure: LinkError, *, is_refusal: bool = False) -> None:
@@ -93,20 +101,21 @@ class Outage:
             self._refusals[node] += 1
 
     def rounds(self, node: KnownNode) -> int:
-        """Return how many times this node counts as tried. The search prefers the lowest count.
+        """Return how many times this node counts as tried. The lowest count is tried next.
 
-        A refusal counts at once. It takes two broken connections, because one alone says nothing
-        about the node or the route to it. It takes four handshake timeouts, because a handshake
-        with a live node has probably just waited in its queue.
+        Each refusal counts as one try. Two broken connections count as one, because a single break
+        says nothing about the node. Four handshake timeouts count as one, because a live node has
+        probably just been busy with other handshakes.
         """
         refusals, timeouts = self._refusals[node], self.timeouts[node]
         breaks = self._failures[node] - refusals - timeouts
         return refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
 
     def is_move_to(self, node: KnownNode) -> bool:
-        """Whether connecting to ``node`` is a move away from another node that has failed.
+        """Whether connecting to ``node`` is a failover from another node.
 
-        That is so if the connection has failed elsewhere, and ``node`` has had at most timeouts.
+        That is so if the connection has failed at another node, and has had no failure at ``node``
+        except timeouts.
         """
         return self._failures.total() > self._failures[node] == self.timeouts[node]
 

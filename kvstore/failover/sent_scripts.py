@@ -58,7 +58,7 @@ class SentScripts:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the connection relies on no script that it has sent."""
+        """Whether the connection has sent no script since it began, or since SCRIPT FLUSH."""
         return not (self._scripts or self.has_forgotten)
 
     def texts(self) -> dict[bytes, bytes]:
@@ -72,11 +72,12 @@ class SentScripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        elif first_argument(data) == b"load":  # SCRIPT LOAD inside MULTI is not replicated
+        # Remember SCRIPT LOAD too. It normally reaches every node, but not inside MULTI.
+        elif first_argument(data) == b"load":
             self._add(*parse_request(data, 0, 3)[0][2:])
 
     def on_success(self, script_request: Request, in_flight: Iterable[Request]) -> None:
-        """Handle a successful SCRIPT command. After FLUSH, keep only the scripts in flight."""
+        """Forget the scripts after a successful SCRIPT FLUSH, except those sent after it."""
         if first_argument(script_request[1]) == b"flush":
             self._scripts.clear()
             self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
@@ -85,13 +86,13 @@ class SentScripts:
                     self.record(request)
 
     def may_miss(self, requests: Iterable[Request]) -> bool:
-        """Whether one of these requests may get NOSCRIPT for a script that was sent."""
+        """Whether one of these requests is an EVALSHA whose script a failover may have lost."""
         return self.is_incomplete and any(
             name in _BY_SHA and first_argument(data) not in self._scripts for name, data in requests
         )
 
     def _add(self, text: bytes | None = None) -> None:
-        if text is None:  # the script is missing, so the node will refuse the request
+        if text is None:  # the request has no script argument, so the node will refuse it
             return
         scripts = self._scripts
         sha = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
@@ -115,8 +116,9 @@ class SentScripts:
 def may_publish(request: Request) -> bool:
     """Whether a request runs a script whose text contains "publish".
 
-    Such a script may run twice if it is resumed, because the session only deduplicates scripts that
-    write. For EVALSHA, this can only tell if this process has sent the script's text.
+    Such a script could publish twice if it is resent after a failover, because the cluster detects
+    a retry only for scripts that write. For EVALSHA, the result is False unless this process has
+    sent the script's text.
     """
     name, data = request
     if name in _BY_SHA:

@@ -1,14 +1,16 @@
-"""The client's side of the ``ONCE`` protocol, without I/O: requests in, batches out, replies in.
+"""The client's side of the ``ONCE`` protocol, which makes requests safe to retry. No I/O.
+
+Requests are sent in numbered groups called *batches*, by which the cluster recognizes a retry.
 
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
-Rule 2: a request is kept until its reply is read, so that another node can resume its batch.
-Rule 3: the caller gets the element of a blocking pop only after the cluster has committed its ONCE
-ACK, or the driver has given up waiting for that. If the element then fails to reach the caller, the
-driver returns it to the cluster: see ``Pop``.
+Rule 2: a request is kept until its reply is read, so that it can be resent to another node.
+Rule 3: the client confirms the element of a blocking pop with ONCE ACK. The caller gets the element
+only after that is committed, or the client has given up waiting for it. If the element then fails
+to reach the caller, the client returns it to the cluster: see ``Pop``.
 Rule 4: the timeout of a blocking request does not restart when the request is sent again.
-Rule 5: a write is *abandoned* if its connection is closed before the reply. It is fenced before
-this process reads or writes another key. Otherwise a node that hung could execute it on waking, and
-so overwrite a later write or contradict a later read.
+Rule 5: a write is *abandoned* if its connection is closed before the reply. A node that hung could
+execute it on waking, and so overwrite a later write or contradict a later read. So before this
+process reads or writes another key, it sends ONCE FENCE, after which the write can no longer run.
 """
 
 from __future__ import annotations
@@ -64,7 +66,9 @@ FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
 # The header ONCE BATCH <session id> <batch number> <count>. The numbers have fixed widths, so one
 # formatting step builds it.
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
-ACK: Final = b"once ack"  # lower case, so it cannot equal the name of a caller's request
+# The names under which the session queues its own ONCE ACK and ONCE FENCE requests. They are in
+# lower case, so they cannot equal the name of a caller's request.
+ACK: Final = b"once ack"
 FENCE: Final = b"once fence"
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
 _WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
@@ -77,18 +81,18 @@ PENDING: Final = object()
 
 
 class Pop:
-    """An element that a blocking pop has taken, with the request that can put it back.
+    """An element that a blocking pop has taken, with the ONCE NACK request that puts it back.
 
-    The cluster can put an acknowledged element back (ONCE NACK) only until the session's next
-    batch. So a session is not reused while its last ``Pop`` object is alive. Sending ``renewal``
-    keeps that unused session from expiring.
+    ONCE NACK works only until the session that popped the element sends its next write. So while
+    this object is alive, further writes use another session. The idle session would expire after a
+    while, which sending the request ``renewal`` prevents.
     """
 
     __slots__ = ("__weakref__", "logins", "nack", "renewal")
 
     def __init__(self, logins: list[bytes], nack: bytes) -> None:
         self.logins, self.nack = logins, nack
-        self.renewal = b""  # set when the caller gets the element
+        self.renewal = b""  # a request, set once the pop is acknowledged
 
 
 class Session:
@@ -102,16 +106,25 @@ class Session:
     ) -> None:
         self._cluster, self._database = cluster, database
         self._make_pop = make_pop
-        self.pops: list[Pop] = []  # the pops of the caller's current pipeline
-        self._last_pop: Callable[[], object] = _no_pop  # a weak reference
+        # The elements that blocking pops have taken in the caller's current pipeline.
+        self.pops: list[Pop] = []
+        self._last_pop: Callable[[], object] = _no_pop  # a weak reference to the latest ``Pop``
         self._id = self._number = 0  # session id and last batch number; 0 until the first write
         self._pid = os.getpid()
         self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
-        self.batch_count = 0  # how many batches with a header were sent
-        self.sent_count = 0  # how many batches were sent, with or without a header, except fences
+        # How many batches were sent with an ONCE BATCH header, which every batch that may write
+        # has.
+        self.batch_count = 0
+        # How many batches of requests were sent, including read-only ones. ONCE FENCE does not
+        # count.
+        self.sent_count = 0
         self.token = b""  # the node's id for this connection; empty with nodes before 0.8.0
-        self.writer_token = b""  # the token of the last connection that sent a write
-        self.is_logged_in = True  # before a login, the node accepts no batch header
+        # The node's id for the last connection that sent a write. After a reconnect it is passed to
+        # ONCE FROM, so that WAIT still covers that write.
+        self.writer_token = b""
+        # False while the node still demands a login. Requests are then sent without the ONCE BATCH
+        # header, which the node would refuse.
+        self.is_logged_in = True
         # The scripts survive ``close``, because a pooled connection reconnects without its user
         # noticing.
         self.scripts = SentScripts()
@@ -120,34 +133,39 @@ class Session:
     def _clear(self) -> None:
         self.state = ConnectionState(self._database)
         self.queued: deque[Request] = deque()
-        self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
+        self.in_flight: deque[Request] = deque()  # the requests that are sent but unanswered
         self._batch_size = self._attempt = 0
         self._has_header = False
-        # Whether all writes that were abandoned before the queued requests arrived have been
-        # fenced.
+        # True if the queued requests need not send ONCE FENCE first. That is so once the unanswered
+        # writes of connections that were closed before these requests arrived can no longer run.
         self.is_fenced = False
-        self._fencing: dict[int, int] = {}  # the batches that the last ONCE FENCE named
-        # A blocking pop's request, reply and element, held back until its ONCE ACK is answered.
+        # The writes that the ONCE FENCE in flight cancels, as a map from session id to batch
+        # number.
+        self._fencing: dict[int, int] = {}
+        # A blocking pop's request, reply and ``Pop``. The reply is held back from the caller until
+        # the node has answered ONCE ACK, which confirms that the element was received.
         self._popped: tuple[Request, Any, Pop] | None = None
         # The last blocking request, and when it began to wait.
         self._blocking: tuple[Request, float] | None = None
         self.may_have_written = False  # whether the caller's current pipeline has sent a write
-        self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
-        self._awaits_message = False  # while streaming: nothing has arrived since the last request
+        # True after SUBSCRIBE, MONITOR and the like. Replies are then not matched to requests.
+        self.is_streaming = False
+        self._awaits_message = False  # a subscriber has sent a request, and got nothing since
         # The request that resumes the subscriptions after a node's planned stop. It is kept until
         # another node has accepted it.
         self.ticket_request = b""
 
     def close(self) -> list[Pop]:
-        """Drop all requests and state. Return the popped element that the caller did not get.
+        """Drop all requests and state. Return any popped element that the caller did not get.
 
-        A write in flight is recorded as abandoned. A session with nothing in flight is kept for
-        reuse by another connection.
+        An unanswered write is recorded in the cluster's ``abandoned``, so that it is kept from
+        executing late. If nothing is in flight, the session id is kept for reuse by another
+        connection.
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        # Check the id and the number too. They can be 0 with a write in flight, if an exception
-        # interrupted ``next_batch`` or an earlier ``close``.
+        # The session id or the batch number can be 0 although a write is in flight, if an exception
+        # interrupted ``next_batch`` or an earlier ``close``. Nothing needs to be recorded then.
         if is_own and self._id and self._number and self.has_write_in_flight:
             self._cluster.abandoned[self._id] = self._number
         elif is_own and self._id and not (popped or self.in_flight):
@@ -161,7 +179,10 @@ class Session:
         return idle
 
     def _choose_session(self) -> None:
-        """Switch to an idle session whose last popped element is settled, or to a new session."""
+        """Switch to an idle session if one can be reused, or else to a new session.
+
+        A session can't be reused while its last popped element may still have to be put back.
+        """
         idle_sessions = self._cluster.idle_sessions
         if self._id:
             idle_sessions.appendleft(self._leave())
@@ -178,10 +199,11 @@ class Session:
     def on_hello(self, cluster_time_ns: int) -> None:
         self._clock_offset_ns = cluster_time_ns - now_ns()
         if self._pid != os.getpid() and not self.in_flight:
-            self._id, self._pid = 0, os.getpid()  # after a fork, the session stays with the parent
+            # This is a forked child. Leave the session to the parent, and start a new one later.
+            self._id, self._pid = 0, os.getpid()
 
     def take_over_connection(self, other: Session) -> None:
-        """Continue on the connection of another session, which has no reply due."""
+        """Take over the socket of another session, which must have no reply due."""
         self.token, self._clock_offset_ns = other.token, other._clock_offset_ns
 
     @property
@@ -196,14 +218,14 @@ class Session:
 
     @property
     def is_popping(self) -> bool:
-        """Whether the caller's next reply is that of a blocking pop, which may have an element."""
+        """Whether the caller's next reply is that of a blocking pop, outside MULTI."""
         due = self.in_flight if self.in_flight and not self._is_fencing else self.queued
         is_pop = bool(due) and (due[0][0] in BLOCKING_POPS or due[0][0] == ACK)
         return is_pop and not self.state.transaction
 
     @property
     def is_acknowledging(self) -> bool:
-        """Whether a popped element is held back, waiting for the reply to its ONCE ACK."""
+        """Whether the ONCE ACK that confirms the receipt of a popped element is in flight."""
         return bool(self.in_flight) and self.in_flight[0][0] == ACK
 
     @property
@@ -217,36 +239,40 @@ class Session:
 
     @property
     def answered_batch_count(self) -> int:
-        """The number of batches with a header for which at least one reply has been read."""
+        """How many batches that may write have received at least one reply."""
         return self.batch_count - (self._has_header and len(self.in_flight) == self._batch_size)
 
     @property
     def needs_fence(self) -> bool:
-        """Whether a queued request must wait until the writes of closed connections are fenced.
+        """Whether a queued request could be affected by a late write from a closed connection.
 
-        After READONLY, reads do not wait. They may be stale anyway, and must work without a
-        majority, which a fence needs.
+        Such a request has to wait for ONCE FENCE, which keeps that write from executing. Reads
+        after READONLY do not wait. They may be stale anyway, and must work without a majority,
+        which ONCE FENCE needs.
         """
         exempt = NON_WRITING if self.state.is_readonly else KEYLESS
         return self.is_logged_in and any(name not in exempt for name, _ in self.queued)
 
     @property
     def is_safe_to_move(self) -> bool:
-        """Whether moving to another node would repeat and lose nothing, even if this one lives."""
+        """Whether the requests can be resent to another node without repeating or losing anything.
+
+        This must hold even if the current node is still alive, and executes them too.
+        """
         requests = chain(self.in_flight, self.state.transaction)
         is_harmed = any(is_harmed_by_a_move(each) or may_publish(each) for each in requests)
         return not (is_harmed or self.scripts.has_forgotten)
 
     @property
     def is_blocked(self) -> bool:
-        """Whether silence is normal: nothing is in flight, or a blocking command is."""
+        """Whether no reply is expected soon: nothing is in flight, or a command like BLPOP is."""
         return not self.in_flight or self.in_flight[0][0] in BLOCKING
 
     @property
     def awaits_write(self) -> bool:
-        """Whether a prompt reply is due for a batch that may write.
+        """Whether requests that may write are in flight, and should be answered soon.
 
-        Waiting for that reply is cheaper than resuming the batch on another node.
+        Waiting for those replies is cheaper than retrying the requests on another node.
         """
         return self._has_header and not self.is_blocked
 
@@ -277,14 +303,15 @@ class Session:
         self.is_streaming = True
 
     def next_batch(self) -> bytes:
-        """The bytes to send now. Empty while a batch is in flight, or if nothing is queued."""
+        """Return the bytes to send next, or b"" if replies are still due or nothing is queued."""
         if self.is_streaming:
             self._awaits_message |= bool(self.queued)
             return self.take_queued()
         if self.in_flight:
             return b""
         if self._cluster.abandoned and not self.is_fenced and self.needs_fence:
-            self._fencing = self._cluster.abandoned.copy()  # another thread may have emptied it
+            # Check the copy again, because another thread may have emptied the dict just now.
+            self._fencing = self._cluster.abandoned.copy()
             if self._fencing:
                 return self._fence()
         if len(self.queued) == 1:  # the common case
@@ -310,7 +337,10 @@ class Session:
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
 
     def _fence(self) -> bytes:
-        """Put an ONCE FENCE for the abandoned batches in flight, and return its bytes."""
+        """Return an ONCE FENCE request, and record it as in flight.
+
+        It keeps the unanswered writes of closed connections from executing later.
+        """
         numbers = (b"%d" % number for pair in self._fencing.items() for number in pair)
         self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
         self._has_header, self._attempt = False, 0
@@ -326,7 +356,10 @@ class Session:
         return with_rest_of_timeout(request, waited_s)
 
     def take_queued(self) -> bytes:
-        """Remove all queued requests, and return them without a batch header or reply tracking."""
+        """Remove all queued requests, and return their bytes as they are, without ONCE BATCH.
+
+        They are not recorded as in flight, so their replies are not matched to them.
+        """
         data = b"".join([data for _, data in self.queued])
         self.queued.clear()
         return data
@@ -334,7 +367,7 @@ class Session:
     # ---- Replies ----
 
     def on_reply(self, reply: Any) -> Any:
-        """Match a reply, or an error reply, to its request. Returns the caller's reply or PENDING."""
+        """Match a reply to its request. Return the caller's reply, or PENDING if it must wait."""
         if not self.in_flight:
             self._awaits_message = False
             return reply
@@ -355,9 +388,10 @@ class Session:
         return self.state.record(request, reply)
 
     def end_ordinary_batch(self, count: int) -> bool:
-        """The fast path of ``on_reply``: consume ``count`` replies at once, and return True.
+        """The fast path of ``on_reply``: mark all requests in flight as answered, and return True.
 
-        Return False and do nothing unless they complete the batch, and no request changes state.
+        Do nothing and return False if ``count`` is not the number of requests in flight, or if a
+        reply has to be inspected, as for SELECT, BLPOP or a transaction.
         """
         in_flight = self.in_flight
         if count != len(in_flight) or self.state.transaction:
@@ -369,9 +403,10 @@ class Session:
         return True
 
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
-        # A node before 0.10.0 does not know ONCE FENCE. Go on without the fence there.
+        # A node before 0.10.0 does not know ONCE FENCE. Ignore that error, and go on without it.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
-            # A full disk or an ACL may refuse the fence but still allow reads, so let reads go on.
+            # The node has refused ONCE FENCE, for example because its disk is full or an ACL
+            # forbids it. Reads may still work then, so let them go on.
             if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
                 self.is_fenced = True
                 return PENDING
@@ -386,7 +421,9 @@ class Session:
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
         if isinstance(reply, Exception) and is_lost_reply(str(reply)):
-            self.queued.appendleft(request)  # without an ACK, the cluster requeues the element
+            # The reply was lost in a failover, so pop again. Any element that the first attempt
+            # took was never acknowledged, so the cluster puts it back.
+            self.queued.appendleft(request)
         elif reply is None or isinstance(reply, Exception):
             return reply
         else:
@@ -400,24 +437,27 @@ class Session:
     def _on_ack_reply(self, ack: Request, is_ours: Any) -> Any:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
-            self.in_flight.appendleft(ack)  # keep it in flight, as the caller's reply is still due
+            # Keep the ONCE ACK in flight, so that the caller's pop still counts as unanswered.
+            self.in_flight.appendleft(ack)
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, pop), self._popped = self._popped, None
         if is_ours:
-            # Fencing the ACK's own batch keeps the session from expiring. It does not count as a
-            # new batch, so the element can still be put back.
+            # Prepare a request that keeps the session from expiring. ONCE FENCE for the batch that
+            # was just answered does that and nothing else. A new batch would not do, because after
+            # it the element could no longer be put back.
             pop.renewal = pack(b"ONCE", b"FENCE", b"%d" % self._id, b"%d" % self._number)
             return reply
-        self.queued.appendleft(request)  # the element was requeued meanwhile
+        # The acknowledgment came too late, and the cluster has put the element back. Pop again.
+        self.queued.appendleft(request)
         return PENDING
 
     # ---- On a new connection ----
 
     def transaction_batches(self) -> Iterator[tuple[bytes, int]]:
-        """Yield the batches that reopen an open MULTI, each with its number of replies.
+        """Yield the bytes that replay an open MULTI on a new node, with their numbers of replies.
 
-        They use a throwaway session id. They contain no EXEC, so the cluster never opens that
-        session.
+        The ONCE BATCH headers carry a throwaway session id. The cluster never creates that session,
+        because nothing is written without EXEC.
         """
         requests = deque(self.state.transaction)
         while requests:
@@ -426,9 +466,10 @@ class Session:
             yield b"".join([_BATCH % (_new_id(), number, len(pieces)), *pieces]), len(pieces)
 
     def resume(self) -> bytes:
-        """Return ONCE RESUME followed by the unanswered requests.
+        """Return ONCE RESUME followed by the unanswered requests, to retry them on a new node.
 
-        If no batch with a header is in flight, requeue the requests instead, and return b"".
+        Requests that were sent without an ONCE BATCH header cannot have written. They are simply
+        queued again, and the result is b"".
         """
         if not (self.in_flight and self._has_header):
             self.requeue()
@@ -448,7 +489,10 @@ class Session:
         return b"".join([header, *pieces])
 
     def on_resume_expired(self) -> None:
-        """Requeue the unanswered requests if that is safe, or raise UnresumableError."""
+        """Handle a retry that the cluster has refused because the session has expired.
+
+        Queue the unanswered requests again if they are safe to repeat, or raise UnresumableError.
+        """
         if not all(map(_can_restart, self.in_flight)):
             raise UnresumableError(
                 "the cluster dropped this connection's session before the reply was read:"
@@ -457,21 +501,24 @@ class Session:
         self.requeue()
 
     def unanswered(self) -> Iterator[bool]:
-        """For each reply that is due, whether its request may have taken effect."""
+        """Yield, for each unanswered request, whether it may have taken effect."""
         for request in () if self._is_fencing else self.in_flight:
             yield request[0] == b"CLIENT" or (self._has_header and not _can_restart(request))
         for name, _ in self.queued:
             yield name == ACK
 
     def requeue(self) -> None:
-        """Put the unanswered requests into the next batch. They must not have taken effect."""
+        """Queue the requests in flight again. Call this only if they cannot have taken effect."""
         if not self._is_fencing:
             self.queued.extendleft(reversed(self.in_flight))
         self.in_flight.clear()
 
 
 def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[bytes], bool]:
-    """Move one batch out of ``source``. Returns its packed requests, and whether one may write."""
+    """Move as many requests as fit into one batch from ``source`` to ``batch``.
+
+    Returns their bytes, and whether any of them may write.
+    """
     pieces: list[bytes] = []
     size_bytes, may_write = 0, False
     while (
@@ -485,8 +532,8 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
         size_bytes += len(data)
         if name not in REPEATABLE:
             may_write = True
-        # A blocking command ends its batch, because the cluster can replay its result only if it is
-        # the last request of the batch.
+        # Send nothing after a blocking command in the same batch. After a failover, the cluster can
+        # replay a blocking command's result only if it was the last request of its batch.
         if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
             break
     return pieces, may_write
@@ -503,7 +550,9 @@ def is_lasting_write(request: Request) -> bool:
 def _can_restart(request: Request) -> bool:
     """Whether nothing is lost or applied twice if the request is executed again."""
     name, data = request
-    if name == b"XREADGROUP":  # without NOACK, the entries that it has read stay pending
+    # A blocking XREADGROUP may be repeated. Entries that the first attempt has read are not lost,
+    # because they stay in the group's pending list, unless NOACK was given.
+    if name == b"XREADGROUP":
         options = {argument.upper() for argument in unpack(data)[4:]}
         return b"BLOCK" in options and b"NOACK" not in options
     return name in REPEATABLE or name in BLOCKING_POPS

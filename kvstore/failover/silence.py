@@ -1,13 +1,14 @@
 """``Silence``: finds out whether a silent connection is dead, or its request is just slow. No I/O.
 
-A ``Silence`` is a connection's question to the failure detector. One probe asks the node for a
-*report* on each silent connection of this process, so a thousand blocked clients need no more
+A connection that hears nothing from its node gives the failure detector a ``Silence``. The detector
+sends a probe on a separate connection, and the node *reports* what it is doing for the silent one.
+One probe covers all silent connections of this process, so a thousand blocked clients need no more
 probes than one.
 
 Rule 1: a connection is dead if the client waits for a reply, and the node reports twice in a row
 that it is executing nothing for it. A subscriber's connection is dead if the node has sent a
 message that does not arrive.
-Rule 2: any byte that arrives ends the silence.
+Rule 2: as soon as any byte arrives on the connection, its ``Silence`` is discarded.
 """
 
 from __future__ import annotations
@@ -19,34 +20,41 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import LinkError
 
-# A connection that looks dead gets this fraction of the timeout for bytes in flight to arrive. It
-# is a little less than half, because the next probe comes after half the timeout.
+# A connection that looks dead is declared dead only if it still does after this fraction of the
+# timeout, because its reply may be on the way. The next probe comes after half the timeout, so a
+# little less than half lets that probe decide.
 _GRACE_FACTOR: Final = 0.4
 
 
 @dataclass(eq=False)
 class Silence:
-    """What the probes have said about one connection since a byte last arrived on it."""
+    """The results of the probes about one connection, since it last received a byte."""
 
     started_s: float
     timeout_s: float  # the interval between probes for this connection
     token: bytes = b""  # the node's id for the connection, if it has given one
     awaits_reply: bool = False  # False for a subscriber that only waits for messages
-    needs_majority: bool = False  # whether to leave a node that is alive but cannot serve
-    is_urgent: bool = False  # a request waits for the answer, so probe without delay
-    backoff: int = 1  # multiplies the grace period for bytes in flight
-    on_answer: Callable[[], None] | None = None  # called when the detector has answered
+    # True if the request needs a prompt reply. It must then leave even a node that is alive but
+    # cannot serve, such as one that is cut off from the majority.
+    needs_majority: bool = False
+    is_urgent: bool = False  # probe at once, regardless of the rate limit for probes
+    backoff: int = 1  # multiplies the wait before a connection that looks dead is declared dead
+    on_answer: Callable[[], None] | None = None  # called after each probe
 
     def __post_init__(self) -> None:
-        self.is_pending = False  # the detector was asked, and has not answered yet
-        self.is_answered = False  # the detector has answered at least once
+        self.is_pending = False  # a probe was requested, and has not finished yet
+        self.is_answered = False  # at least one probe has finished
         self.node_failure: LinkError | None = None  # set if the probe could not reach the node
         self.has_report = False
-        self.is_misrouted = False  # a load balancer has led a probe to another node
+        # True if a probe reached another node than this connection did, as behind a load balancer.
+        self.is_misrouted = False
         self.is_dead = False
-        self.is_closed_on_purpose = False  # as by CLIENT KILL; nodes report this only to a proxy
+        # True if the node has closed the connection deliberately, as for CLIENT KILL. Nodes report
+        # this only for a proxy's connections.
+        self.is_closed_on_purpose = False
         self._changed_s = self.started_s
-        self._received_bytes: int | None = None  # the node's count, from its last report
+        # How many bytes the node had received on this connection, according to the last probe.
+        self._received_bytes: int | None = None
         self._suspect_since_s: float | None = None
 
     @property
@@ -55,7 +63,7 @@ class Silence:
 
     @property
     def question_due_s(self) -> float:
-        """When to ask the detector again. A question still pending by then may have been lost."""
+        """When to request the next probe, even if the last one is pending, as it may be lost."""
         return self._changed_s + self.timeout_s / (2 if self.is_suspect else 1)
 
     def on_asked(self) -> None:
@@ -76,13 +84,16 @@ class Silence:
         if isinstance(report, bytes):
             self.is_dead = self.is_closed_on_purpose = True
             return
-        if not report:  # the node has closed the connection, but the close has not arrived
+        # The node no longer has this connection, although we have not seen it close.
+        if not report:
             self._suspect()
             return
         is_executing, received_bytes, _, push_age_ms = report
         previous_bytes, self._received_bytes = self._received_bytes, received_bytes
         if self.awaits_reply:
-            if is_executing or received_bytes != previous_bytes:  # a long request may be arriving
+            # The connection works if the node is executing the request, or has received more bytes
+            # of it since the last probe.
+            if is_executing or received_bytes != previous_bytes:
                 self._suspect_since_s = None
             if not is_executing:
                 self._suspect()

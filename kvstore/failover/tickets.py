@@ -16,6 +16,10 @@ _TICKET_REPLY: Final = re.compile(r"RESUME this node is stopping: .* ONCE FROM (
 
 
 def ticket_request(error_reply: str) -> bytes:
-    """The request that redeems the ticket in an error reply; empty if there is none."""
+    """Return the request that continues a stopping node's subscriptions on another node.
+
+    It contains the ticket from the stopping node's error reply. Returns b"" if the error has no
+    ticket.
+    """
     found = _TICKET_REPLY.fullmatch(error_reply)
     return pack(b"ONCE", b"FROM", found[1].encode()) if found else b""

@@ -1,4 +1,4 @@
-"""``SharedContext``: one ``ssl.SSLContext`` for many connections, which resumes their TLS sessions."""
+"""``SharedContext``: an ``ssl.SSLContext`` that many connections share, with session resumption."""
 
 from __future__ import annotations
 
