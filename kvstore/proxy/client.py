@@ -1,23 +1,23 @@
 """``ProxyClient``: an application's connection to the proxy.
 
 The application's bytes wait in ``_input``, then as parsed requests in ``_backlog``, and then in the
-session of the ``Upstream``. ``_advance`` moves them along after each event. ``client_states.py``
-has the states of a client.
+``Upstream``, which is this client's connection to a node. ``_advance`` moves them along after each
+event. ``client_states.py`` has the states of a client.
 
 Rule 1: while the application does not read its replies, the proxy does not read from the node.
-Rule 2: normally the proxy reads requests only as fast as the node answers. It reads ahead, within a
-budget for all clients, in two cases. One is an application that does not read, because most
-libraries send a whole pipeline before they read a reply. The other is a silent node, because the
-proxy has to notice if the client disconnects.
+Rule 2: normally the proxy reads requests only as fast as the node answers. It buffers more, within
+a budget for all clients, in two cases. One is an application that does not read, because most
+libraries send a whole pipeline before they read a reply. The other is a silent node, because only
+by reading can the proxy notice that the client has disconnected.
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
 Rule 4: a client that has closed its side still gets the replies that are due. But its requests do
-not block and are not resumed on another node, because it may have timed out and sent them again.
+not block and are not retried on another node, because it may have timed out and sent them again.
 Other clients' requests wait for its writes: see ``write_barrier.py``.
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
 Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stalls
 in the middle of a request or a reply is closed after STALL_S, as at a node. That limit does not
-apply while it is behind with pub/sub messages, or a popped element is on its way.
+apply while it is behind with pub/sub messages, or a popped element is on its way to it.
 """
 
 from __future__ import annotations
@@ -60,14 +60,16 @@ from kvstore.system.keepalive import (
     probe_seldom,
 )
 
-INPUT_BYTES_MAX: Final = 128 * 1024  # a client's unparsed input, unless the proxy reads ahead
-# The read-ahead budget for all clients. One client may buffer only as much as remains free, so at
-# most half of it.
+# The proxy normally stops reading from a client that has this much unparsed input.
+INPUT_BYTES_MAX: Final = 128 * 1024
+# The most input that the proxy buffers for all clients together, while their requests cannot be
+# passed on. A client may buffer only as much as is still free, so one client gets at most half.
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024
 # How long a closing connection waits for its last replies to be read, or for its last requests to
 # find a node.
 LINGER_S: Final = 2.0
-# How long a connection that has to end waits for the rest of the current pipeline.
+# Before the proxy closes a connection in the middle of a pipeline that writes, it waits this long
+# for the rest of the pipeline.
 PIPELINE_END_S: Final = 5.0
 _CHUNK_BYTES: Final = 64  # the memory overhead of one chunk of input or one request
 _POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its host"
@@ -85,7 +87,8 @@ class ProxyClient(asyncio.Protocol):
         self._input: deque[bytes] = deque()
         self._input_bytes = 0
         self._backlog: deque[Request] = deque()
-        self._queued_bytes = 0  # bytes parsed since the session's queue was last empty
+        # The size of the requests that are parsed but not yet sent. It limits further parsing.
+        self._queued_bytes = 0
         self._deliveries = Deliveries()
         self._transit_watch = TransitWatch()
         # True while the fast path applies: requests can go straight to the upstream, and replies
@@ -95,13 +98,14 @@ class ProxyClient(asyncio.Protocol):
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
-        # After EOF: the bytes written up to the last check, and how many checks have seen that
-        # number grow.
+        # Used after EOF to detect a half-close: the total bytes written to the client as of the
+        # last check, and the number of checks at which that total had grown.
         self._written_at_eof = 0, 0
-        # When the client's host was last checked. None until the client sends a blocking command.
+        # When the proxy last checked that the client's host answers TCP keepalive probes. None
+        # until the client sends a blocking command.
         self._host_checked_s: float | None = None
-        # Set after the upstream has given up: the error for each remaining request of the pipeline,
-        # and until when to keep answering with it.
+        # Set when no node could be reached: the error reply for each remaining request of the
+        # pipeline, and the time at which to stop answering and close.
         self._refusal: tuple[bytes, float] | None = None
         # The number of bytes transferred so far, and when that number last changed.
         self._progress: tuple[int, float] | None = None
@@ -153,7 +157,7 @@ class ProxyClient(asyncio.Protocol):
         return self._writer.must_wait()
 
     def _advance(self) -> None:
-        """Send the requests that may go now, and close if none can follow."""
+        """Send as many requests as possible, and close the connection if it has finished."""
         self._watch()
         while not (self._state is FINISHED or self._is_output_full) and self._step():
             pass
@@ -199,11 +203,11 @@ class ProxyClient(asyncio.Protocol):
         return True
 
     def _is_between_replies(self) -> bool:
-        """Whether the proxy may write a reply of its own now."""
+        """Whether no reply from the node is due or half sent, so the proxy may write its own."""
         return not (self.upstream.session.awaits_reply or self.upstream.relay.long_frame_head)
 
     def _must_send_alone(self) -> bool:
-        """Whether even an ordinary request must wait for the reply to the previous one."""
+        """Whether pipelining is suspended, as before the login or after CLIENT REPLY SKIP."""
         upstream = self.upstream
         return not upstream.session.is_logged_in or self._special.is_exclusive
 
@@ -213,7 +217,9 @@ class ProxyClient(asyncio.Protocol):
         if self._scanner.error is not None:
             return False
         if self._scanner.announced_bytes > self._request_limit_bytes():
-            self.upstream.connect()  # the node's greeting may raise the limit
+            # The request exceeds the size limit that we know. Connect, because the node reports its
+            # actual limit in the handshake, and that may be higher.
+            self.upstream.connect()
             return False
         if not self._input or (
             self._queued_bytes >= SESSION_BATCH_FULL_BYTES and self.upstream.session.queued
@@ -248,9 +254,11 @@ class ProxyClient(asyncio.Protocol):
         self._shared.input_bytes += added_bytes
 
     def _regulate_reading(self) -> None:
-        """Pause or resume reading from the application, depending on how much input waits.
+        """Pause or resume reading from the application, depending on how much input is buffered.
 
-        The limit is higher while the application does not read or the node is silent (rule 2).
+        The limit is higher in two cases. An application that does not read its replies may be
+        sending a long pipeline, and would deadlock. And while the node is silent, the proxy must
+        read on to notice if the client disconnects.
         """
         limit_bytes = INPUT_BYTES_MAX
         upstream = self.upstream
@@ -265,7 +273,10 @@ class ProxyClient(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _waited_s(self, time_s: float) -> float:
-        """Return how long the client has waited at the write barrier, or for a silent node."""
+        """Return how long the client has waited for a silent node, or for another client's write.
+
+        The latter happens if that client disconnected before its write was answered.
+        """
         held_s = self._writer.held_s
         return self.upstream.silent_s(time_s) if held_s is None else time_s - held_s
 
@@ -288,8 +299,8 @@ class ProxyClient(asyncio.Protocol):
     def _write(self, data: bytes) -> None:
         if data:
             self._transport.write(data)
-            # A closing transport discards the data. Do not count it then, or a popped element in it
-            # would pass for delivered.
+            # A closing transport discards the data, so do not count it as written. Otherwise a
+            # popped element in it would seem delivered, and would not be put back.
             if self._is_ordinary or not self._transport.is_closing():
                 self._deliveries.written_bytes += len(data)
 
@@ -310,8 +321,8 @@ class ProxyClient(asyncio.Protocol):
 
     def _undelivered_bytes(self, error: BaseException | None = None) -> int:
         """Return how many bytes of the output have certainly not reached the application's host."""
-        # asyncio empties its buffer before it calls ``connection_lost``. If the output was full, at
-        # least one byte was still in that buffer.
+        # In ``connection_lost``, asyncio has already emptied its write buffer, so its size is 0.
+        # But if writing was paused, at least one byte must have been in it.
         buffered_bytes = self._transport.get_write_buffer_size() or int(self._is_output_full)
         return buffered_bytes + unacknowledged_bytes(self._socket, error)
 
@@ -324,7 +335,8 @@ class ProxyClient(asyncio.Protocol):
             self._transition("end")
             self._ending_s = time_s
         has_write = self.upstream.relay.has_sent_write or self._has_unanswered_write()
-        # With no input left, the next part of a pipeline may still be on its way.
+        # If part of a pipeline is buffered, wait for the rest. Otherwise wait only briefly, in case
+        # more of the pipeline is still on its way.
         wait_s = PIPELINE_END_S if self._has_unsent_input() else PROMPT_S
         goes_on = has_write and time_s < self._ending_s + wait_s
         if self._state is ENDING and (self._is_at_eof or not goes_on):
@@ -334,16 +346,18 @@ class ProxyClient(asyncio.Protocol):
     on_messages_missed = end_input
 
     def stop(self) -> None:
-        """Like ``end_input``, but close as soon as the application's host has the replies.
+        """Close for a shutdown, as soon as the client's requests are answered and delivered.
 
-        Do not wait for a subscriber that is behind, because it would miss the later messages
-        anyway.
+        Do not wait for a subscriber that is behind with its messages, because it will miss the
+        later ones anyway.
         """
         is_behind = self._is_output_full or bool(self._undelivered_bytes())
         is_overdue = self._state is not OPEN and now_s() >= self._ending_s + PROMPT_S
         if is_behind and is_overdue and self._only_listens:
             self._log_close("kv-proxy stops, and it is behind with its messages")
-            self._transport.abort()  # sends no reset, so the kernel still delivers its buffer
+            # Unlike ``self.abort``, this sends no TCP reset, so the kernel still delivers the data
+            # in its buffer.
+            self._transport.abort()
             return
         self.end_input()
         self._close_if_delivered()
@@ -354,7 +368,7 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether the client awaits only pushed messages, and no write's reply or popped element."""
+        """Whether the client gets pushed messages, and awaits no write or popped element."""
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
@@ -373,7 +387,9 @@ class ProxyClient(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._is_at_eof = True
         self._watch()
-        self._settle_pops()  # the client's FIN also acknowledges all data that it has received
+        # The client's FIN also acknowledges the data that it has received, so check again which
+        # popped elements have arrived.
+        self._settle_pops()
         upstream = self.upstream
         upstream.may_resume = False
         self._written_at_eof = self._deliveries.written_bytes, 0
@@ -403,7 +419,10 @@ class ProxyClient(asyncio.Protocol):
         return bool(self._input) or any(map(is_lasting_write, requests))
 
     def _is_only_waiting(self) -> bool:
-        """Whether the client only waits for a blocking pop, whose element can go to another."""
+        """Whether the client is only waiting in a blocking pop, and so can be closed at once.
+
+        Nothing is lost by that, because the element goes to another client.
+        """
         session = self.upstream.session
         return session.is_popping and (self._is_at_eof or session.is_blocked)
 
@@ -422,7 +441,7 @@ class ProxyClient(asyncio.Protocol):
         requeue(self._shared, self.upstream.close())
 
     def _finish(self, last_replies: bytes = b"") -> None:
-        """Close the upstream, drop all requests, and close once the replies are sent."""
+        """Close the node's connection, drop all requests, and close after the last replies."""
         if self._state is FINISHED:
             return
         self._transition("finish")
@@ -445,7 +464,10 @@ class ProxyClient(asyncio.Protocol):
                 self._transport.abort()
 
     def abort(self) -> None:
-        """Close at once with a reset, so that an element that is requeued cannot also arrive."""
+        """Close at once with a TCP reset, which discards the unsent output.
+
+        A popped element in that output is put back in its list, so it must not also be delivered.
+        """
         with suppress(OSError):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._transport.abort()
@@ -453,8 +475,9 @@ class ProxyClient(asyncio.Protocol):
     def close_at_exit(self) -> None:
         """Close at once, because the proxy exits.
 
-        If no node could take an undelivered element back, close without a reset, so that the kernel
-        goes on sending it.
+        Normally a TCP reset discards any undelivered popped element, which is then put back in its
+        list. If no node is available for that, close without a reset, so that the kernel keeps
+        trying to deliver the element.
         """
         if self._deliveries and not self._shared.is_ready:
             self._transport.abort()
@@ -476,7 +499,7 @@ class ProxyClient(asyncio.Protocol):
     # ---- For the watchdog ----
 
     def _watch(self) -> None:
-        """Put this client on the watchdog's list. It stays there while it needs checks."""
+        """Have the watchdog, the proxy's periodic timer, check this client until it is idle."""
         if not self._is_lost:
             self._shared.watched.clients[self] = None
 
@@ -529,12 +552,17 @@ class ProxyClient(asyncio.Protocol):
             self.close_at_exit()
         else:
             deliveries.renew_sessions(shared, undelivered_bytes, time_s)
-            # On a Unix socket, only the close reveals whether the client has read the element.
+            # On a Unix socket, only the close reveals whether the client has read the element. So
+            # keep tracking the element until then.
             if self._socket.family != socket.AF_UNIX:
                 deliveries.settle(undelivered_bytes)
 
     def _check_blocked_host(self, time_s: float) -> None:
-        """Withdraw a blocking pop while its client's host is silent, so others get the elements."""
+        """Withdraw a blocking command from the node while the client's host does not answer.
+
+        Elements then go to other clients, and not to a host that may be dead. The command is sent
+        again when the host answers.
+        """
         if self._host_checked_s is None:
             probe_often(self._socket, self._shared.dead_host_s)
         elif time_s < self._host_checked_s + PROBE_INTERVAL_S / 2:
@@ -546,7 +574,7 @@ class ProxyClient(asyncio.Protocol):
             self.upstream.connect()
 
     def _check_stall(self, time_s: float) -> None:
-        """Close a client that has stalled in the middle of a request or a reply (rule 6)."""
+        """Close a client that has stalled for STALL_S in the middle of a request or a reply."""
         if not (self._state is FINISHED or self._is_output_full or self._scanner.has_rest):
             self._progress = None
         elif self._stalled_s(time_s) >= STALL_S and not self._may_stall:
@@ -557,7 +585,11 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _may_stall(self) -> bool:
-        """Whether the stall limit is waived: a popped element is in transit, or messages queue up."""
+        """Whether the client may stall without being closed.
+
+        It may while a popped element is on its way to it, and if it is a subscriber that is behind
+        with its messages.
+        """
         if self._deliveries.is_in_transit(self._undelivered_bytes()):
             return True
         return self._is_output_full and self._state is OPEN and self.upstream.relay.is_subscriber
@@ -570,15 +602,16 @@ class ProxyClient(asyncio.Protocol):
         """
         (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
         self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
-        # Require three writes, because the first two may have come just before and just after one
-        # check.
+        # Require new output at three checks. Two would prove nothing, because those two writes may
+        # have come in quick succession, before the client's reset could arrive.
         if self._written_at_eof[1] > 2:
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:
-        """Whether the request in flight blocks until another client writes.
+        """Whether the request in flight is a blocking command that may never be answered.
 
-        WAIT counts only after EOF, because it waits for the nodes and not for another client.
+        A closing connection waits only briefly for such a request. WAIT and WAITAOF depend only on
+        the nodes, so they count as blocking only if the client has closed its side.
         """
         session = self.upstream.session
         if not session.in_flight or session.state.transaction:
@@ -601,12 +634,15 @@ class ProxyClient(asyncio.Protocol):
 def _remote_address(transport: asyncio.BaseTransport) -> str:
     """Return the application's address if it is on another host, or else "".
 
-    The test for a local client is the same as at a node.
+    As at a node, a client is local if it uses a Unix socket, a loopback address, or the same IP
+    address that it has connected to.
     """
     there, here = (transport.get_extra_info(name) for name in ("peername", "sockname"))
-    if not isinstance(here, tuple):  # a socket file
+    if not isinstance(here, tuple):  # a Unix socket
         return ""
-    if there is None:  # the client has disconnected, but its requests may still be read
+    # The client has already disconnected, so its address is unknown. Treat it as remote, because
+    # its requests may still be read and executed.
+    if there is None:
         return "0.0.0.0:0"
     address = ipaddress.ip_address(there[0].partition("%")[0])
     address = getattr(address, "ipv4_mapped", None) or address

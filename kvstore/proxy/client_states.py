@@ -1,4 +1,4 @@
-"""The states of a ``ProxyClient``, an application's connection to the proxy, and all their transitions."""
+"""The states and transitions of a ``ProxyClient``, an application's connection to the proxy."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ class ClientState(IntEnum):
     """The stages of closing a client's connection. A client only moves forward through them."""
 
     OPEN = auto()
-    # The connection has to end, because of EOF, a missed message or SIGTERM. The rest of the
-    # current pipeline is still accepted.
+    # The connection is about to be closed: the client has sent EOF, it has missed a pushed message,
+    # or the proxy is stopping. The rest of the current pipeline is still accepted.
     ENDING = auto()
     DRAINING = auto()  # no more input is accepted, but received requests are answered
     FINISHED = auto()  # all that is left is to close the socket

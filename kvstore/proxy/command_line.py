@@ -117,10 +117,10 @@ def _port(text: str) -> int:
 
 
 def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFiles | None]:
-    """Return the cluster and its TLS files, if any. A flag overrides its variable.
+    """Return the cluster and its TLS files, if any. Flags override environment variables.
 
-    The other tools read the same environment variables, so a login or a database in them is ignored
-    and not refused. Raises ValueError.
+    The proxy has no use for a login or a database in the endpoints. It refuses them in the flag,
+    but only warns about them in KV_ENDPOINTS, which other tools read too. Raises ValueError.
     """
     is_flag = args.endpoints is not None
     name = "--endpoints" if is_flag else ENDPOINTS_VARIABLE
@@ -142,8 +142,8 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
         raise ValueError("--tls-key needs --tls-cert")
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
-    # A client certificate from the environment is kept even while TLS is off, in case a node
-    # demands TLS. Setups for 0.9.0 and earlier turn TLS on with KV_TLS_CERT alone.
+    # Keep a client certificate from the environment even while TLS is off, and use it if a node
+    # demands TLS. Configurations written for 0.9.0 and earlier set only KV_TLS_CERT to get TLS.
     files = replace(files, is_on=bool(has_tls))
     return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 

@@ -14,29 +14,34 @@ from kvstore.failover.nodes import KnownNode
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.timeouts import KEEPALIVE_S
 
-DEAD_HOST_S: Final = 2 * KEEPALIVE_S  # the default, until a node reports its own value
+# A client counts as gone when its host has not answered for this long. This default applies until a
+# node reports its own value.
+DEAD_HOST_S: Final = 2 * KEEPALIVE_S
 
 
 class Greeting(NamedTuple):
-    """What a node says about itself and the connection."""
+    """A node's reply to ONCE PROXY, the first request on each connection."""
 
     token: bytes
     request_bytes_max: int
     is_logged_in: bool
     is_serving: bool
-    dead_host_s: int  # how long a client's host may be silent: twice ``tcp-keepalive``
-    admits_newcomers: bool  # whether a new connection would get this user without a login
+    dead_host_s: int  # a client whose host is silent this long is gone: twice ``tcp-keepalive``
+    admits_newcomers: bool  # whether a new connection would be logged in as this user without AUTH
 
 
 def greeting_request(remote_address: str = "") -> bytes:
-    """ONCE PROXY, with the application's address if it is on another host."""
+    """Return the request ONCE PROXY, with the application's address if it is on another host."""
     if remote_address:
         return pack(b"ONCE", b"PROXY", remote_address.encode())
     return pack(b"ONCE", b"PROXY")
 
 
 def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> Greeting | None:
-    """The decoded reply; None from a node before 0.9.0. Raises a LinkError."""
+    """Parse the reply to ONCE PROXY. Return None if the node is older than 0.9.0, and lacks it.
+
+    Raises a LinkError.
+    """
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *rest]:
             dead_host_s, admits_newcomers, *_ = rest or (DEAD_HOST_S, 0)
@@ -50,8 +55,8 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
             raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
         case ReplyError() if error_kind(reply) is not ErrorKind.UNKNOWN_SUBCOMMAND:
             raise reply
-        # An old node cannot be told that the client is remote, and would trust it as it trusts the
-        # proxy's host (G10).
+        # A node before 0.9.0 cannot be told that the client is on another host. It would give the
+        # client the same trust as the proxy's host, so refuse the client (G10).
         case ReplyError() if is_remote:
             raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")
         case ReplyError():

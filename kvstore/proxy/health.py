@@ -39,7 +39,7 @@ class HealthServer:
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
-        self._writers: list[asyncio.StreamWriter] = []  # the oldest first
+        self._writers: list[asyncio.StreamWriter] = []  # open connections, the oldest first
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
         """Serve HTTP on this address. Raises ListenError."""

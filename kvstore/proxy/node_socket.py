@@ -34,14 +34,14 @@ _OWN_REPLY_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class FrameHandler(Protocol):
-    """Gets the frames of a ``NodeSocket`` as they arrive."""
+    """Gets the replies and pushed messages of a ``NodeSocket`` as they arrive."""
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None: ...
     def on_link_lost(self, failure: LinkError) -> None: ...
 
 
 class NodeSocket(asyncio.Protocol):
-    """A connection to a node. Frames are queued for ``read`` until a handler takes over."""
+    """A connection to a node. Its replies are queued for ``read``, or passed to a handler."""
 
     def __init__(self, node: KnownNode, connector: Connector) -> None:
         self.node, self._connector = node, connector
@@ -49,14 +49,15 @@ class NodeSocket(asyncio.Protocol):
         self._handler: FrameHandler | None = None
         self._scanner = ReplyScanner()
         self._frames: deque[bytes] | None = deque()
-        # Tells whether a frame is a pushed message. ``read`` skips those, and keeps them for the
-        # handler.
+        # A function that tells pushed messages from replies. ``read`` returns only replies.
+        # Messages are kept until ``hand_to`` sets a handler.
         self.is_message: Callable[[bytes], bool] | None = None
         self._messages: list[bytes] = []
         self._failure: LinkError | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._connecting: asyncio.Timeout | None = None
-        self._tls: ssl.SSLObject | None = None  # kept until the first reply, to save its session
+        # The TLS connection, kept until the first reply has arrived and its session can be saved.
+        self._tls: ssl.SSLObject | None = None
 
     @property
     def is_new(self) -> bool:
@@ -90,12 +91,12 @@ class NodeSocket(asyncio.Protocol):
     def write(self, data: bytes | memoryview) -> None:
         """Send all of ``data``. After a failure, the next read fails."""
         if self._transport is not None and self._failure is None:
-            # asyncio slices off what the socket does not take. A memoryview keeps that from
-            # copying.
+            # If the socket takes only part of the data, asyncio slices off the rest. A memoryview
+            # avoids a copy there.
             self._transport.write(data if len(data) <= READ_BYTES else memoryview(data))
 
     async def read(self, timeout_s: float) -> Any:
-        """The next reply, decoded. Raises a LinkError for an error reply, too."""
+        """Return the next reply, decoded. Raises a LinkError on a failure or an error reply."""
         assert self._frames is not None
         loop = asyncio.get_running_loop()
         # Do not use ``asyncio.timeout``. If this process was paused, it would time out even though
@@ -127,7 +128,7 @@ class NodeSocket(asyncio.Protocol):
         return await self.read(timeout_s)
 
     def hand_to(self, handler: FrameHandler) -> None:
-        """Give the handler the frames that have arrived, and all further ones."""
+        """Give the handler all replies and messages that are queued, and all further ones."""
         frames = [*self._messages, *(self._frames or ())]
         self._messages, self._frames, self._handler = [], None, handler
         handler.on_frames(frames, self._scanner)
@@ -135,11 +136,11 @@ class NodeSocket(asyncio.Protocol):
             handler.on_link_lost(self._failure)
 
     def set_handler(self, handler: FrameHandler) -> None:
-        """Give all further frames to this handler. No reply may be due."""
+        """Give all further replies and messages to this handler. No request may be unanswered."""
         self._frames, self._handler = None, handler
 
     def take_back(self) -> None:
-        """Remove the handler, so that frames are queued for ``read`` again."""
+        """Remove the handler, so that replies are queued for ``read`` again."""
         self._frames, self._handler = deque(), None
 
     def set_reading(self, is_reading: bool) -> None:

@@ -1,4 +1,4 @@
-"""``OrderedWriter``: one application's connection at the ``WriteBarrier``."""
+"""``OrderedWriter``: keeps a client's requests from overtaking a disconnected client's write."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ log = logging.getLogger(__name__)
 
 
 class OrderedWriter:
-    """One client's side of the write barrier.
+    """One client's interface to the ``WriteBarrier``.
 
-    It holds this client's reads and writes until the writes of disconnected clients are settled. If
-    this client disconnects with a write in flight, it makes the others wait.
+    If another client has disconnected with a write unanswered, this client's reads and writes are
+    held back until that write has finished or been cancelled. If this client disconnects in that
+    way, it makes the others wait.
     """
 
     __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
@@ -28,22 +29,30 @@ class OrderedWriter:
         """``end`` closes the application's connection."""
         self._shared, self._upstream = shared, upstream
         self._end: Callable[[], None] | None = end  # None once the client is closed
-        self.held_s: float | None = None  # since when the barrier has held this client, if it does
-        self._passed_at = -1  # the session's ``sent_count`` when it last passed the barrier
+        # Since when this client has waited for a disconnected client's write, or None if it does
+        # not wait.
+        self.held_s: float | None = None
+        # The session's ``sent_count`` when this client was last allowed to stop waiting. The
+        # permission holds until the client sends, which changes the count.
+        self._passed_at = -1
         self._has_left = False
 
     @property
     def is_at_barrier(self) -> bool:
-        """Whether the client is held, or has passed the barrier but not yet sent its batch.
+        """Whether the client waits for another's write, or has stopped waiting but not sent.
 
-        No further request may be queued then, because it would slip through with that batch.
+        No further request may be queued then. It would be sent along with the earlier ones, without
+        waiting for the clients that have disconnected since.
         """
         session = self._upstream.session
         is_passing = self._passed_at == session.sent_count and bool(session.queued)
         return is_passing or self.held_s is not None
 
     def must_wait(self) -> bool:
-        """Whether the next batch must wait. If so, the barrier has it sent later."""
+        """Whether the queued requests must wait for the write of a client that has disconnected.
+
+        If so, ``pass_barrier`` sends them later.
+        """
         barrier, session = self._shared.barrier, self._upstream.session
         if self._passed_at == session.sent_count:
             barrier.notify()
@@ -52,7 +61,7 @@ class OrderedWriter:
         return self.held_s is not None
 
     def on_left(self, waited_s: float) -> None:
-        """Make others wait, because the application has closed its side with a write unanswered."""
+        """Make other clients wait, because this one has disconnected with a write unanswered."""
         if self._end is None:
             return
         self._shared.barrier.add_leaver(self)
@@ -75,9 +84,9 @@ class OrderedWriter:
         self._shared.barrier.remove_leaver(self)
 
     def close(self) -> None:
-        """Leave the barrier, and have any write in flight fenced.
+        """Stop waiting, and arrange that an unanswered write of this client cannot execute late.
 
-        Call this just before closing the upstream.
+        Call this just before closing the client's connection to the node.
         """
         session, barrier = self._upstream.session, self._shared.barrier
         self._end = self.held_s = None
@@ -86,7 +95,7 @@ class OrderedWriter:
             barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
 
     def check(self, time_s: float) -> None:
-        """Fail the client's requests if the barrier has held them for the failover timeout."""
+        """Fail the requests if they have waited too long for a disconnected client's write."""
         waited_s = time_s - (time_s if self.held_s is None else self.held_s)
         if waited_s:
             self._shared.barrier.end_first_leaver_if_silent()
@@ -97,7 +106,11 @@ class OrderedWriter:
     # ---- For the barrier ----
 
     def pass_barrier(self, *, is_fenced: bool) -> None:
-        """Send the batch. Unless ``is_fenced``, the session first sends a fence."""
+        """Send the requests that were held back.
+
+        Unless ``is_fenced``, they are preceded by ONCE FENCE, which keeps the unanswered writes of
+        closed connections from executing later.
+        """
         session = self._upstream.session
         self.held_s, self._passed_at, session.is_fenced = None, session.sent_count, is_fenced
         self._upstream.send([])

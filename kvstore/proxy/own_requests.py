@@ -1,4 +1,7 @@
-"""Requests that the proxy sends for a client that has left or is silent, each on a connection of its own."""
+"""Requests that the proxy sends by itself, such as putting a popped element back.
+
+Each uses a new connection, because the client that it concerns has disconnected or does not answer.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +29,16 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
 
 
 async def fence(shared: Shared, logins: list[bytes]) -> None:
-    """Fence the abandoned batches by sending a no-op, before which the session fences them."""
+    """Keep the unanswered writes of closed connections from executing later.
+
+    It is enough to send a no-op, because a session sends ONCE FENCE for those writes before its
+    next request.
+    """
     await ask(shared, logins, _NO_OPERATION)
 
 
 class _OneReply:
-    """The ``Caller`` of a connection with one request."""
+    """Receives the reply on a connection that sends a single request."""
 
     def __init__(self) -> None:
         self.reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()

@@ -1,29 +1,30 @@
 """``Pool``: the connections to nodes that the clients of ``kv-proxy --pool`` lend each other.
 
-Without a pool, each client has its own connection to a node, and all of them must move after a
-failure. With the pool, a site of 9,000 clients has about as many connections as requests in flight.
-As in PgBouncer's transaction mode, a connection has one borrower at a time. docs/adr/0067 has the reasons.
+Without a pool, each client has its own connection to a node, and all of them must reconnect after a
+failure. With the pool, even 9,000 clients need only about as many connections as there are requests
+in flight. As in PgBouncer's transaction mode, a connection serves one client at a time (ADR 67).
 
-Clients with an equal ``Profile`` form a ``Group``. A client that has all its replies goes on holding
-its connection, but *offers* it to the group. So a lone client pays nothing for the pool. If its
-client leaves, a connection is held by a *spare*: an upstream without a client. Spares also dial.
+Clients can share connections if they have the same login, database and options. These settings are
+a ``Profile``, and its clients form a ``Group``. A client that has all its replies keeps its
+connection, but *offers* it to the group. So the pool costs a lone client nothing. A *spare* is a
+stand-in for a client: it opens a new connection, or holds one whose client has left.
 
-For example, A sends GET, gets the reply, and offers its connection. B takes that for a BLPOP. When A
-sends again, nothing is on offer. So A waits, and a spare dials. A gets whichever connection is
+For example, A sends GET, gets the reply, and offers its connection. B takes that for a BLPOP. When
+A sends again, nothing is on offer. So A waits, and a spare connects. A gets whichever connection is
 offered first, that of the spare or that of B.
 
-Rule 1: each waiting client causes a dial, so nobody waits for a borrower that is blocked.
+Rule 1: a new connection is opened for each waiting client, so nobody waits for another's BLPOP.
 Rule 2: a connection that nobody has borrowed for IDLE_S is closed, but a group with clients keeps
-its last one. Their password may have been removed since, and as in Redis that must not disconnect
-them.
+its last one. Their password may have been removed since, so a new connection could not log in.
+As in Redis, removing a password must not disconnect the clients that have used it.
 Rule 3: for each login, an ``Anchor`` connection represents the clients that hold no connection. If
 the node kills the anchor, the proxy closes those clients.
-Rule 4: spares dial only with a profile that a node has accepted. Until then one client, the
+Rule 4: spares connect only with a profile that a node has accepted. Until then one client, the
 *pioneer*, tries the profile on a connection of its own. So a wrong password fails once, as it would
 without the pool.
 
-``pooled_upstream.py`` has a client's side of this, ``pool_connections.py`` has the spares and anchors,
-and ``pool_rules.py`` says what may be shared. This module does no I/O.
+``pooled_upstream.py`` has a client's side of this, ``pool_connections.py`` has the spares and
+anchors, and ``pool_rules.py`` says what may be shared. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -39,19 +40,22 @@ from kvstore.failover.handshakes import HANDSHAKES_MAX
 from kvstore.proxy.pool_rules import KeepReason, Profile
 
 IDLE_S: Final = 10.0
-# How many connections a group opens at once, at first. More TLS handshakes would delay the first
-# connection. With only one, a dial that hangs would stall the whole group.
+# The initial limit on how many connections a group opens at the same time. With more, their TLS
+# handshakes would compete and delay the first connection. With only one, an attempt that hangs
+# would stall the whole group.
 DIALS_MIN: Final = 2
-REDIAL_S: Final = 1.0  # the pause after a dial failed for a reason other than its login
-# How often an anchor is pinged while its clients are active. This keeps the node's idle
-# ``timeout``, which is at least a second, from closing it.
+# The pause after a failed connection attempt. A refused login is not retried at all.
+REDIAL_S: Final = 1.0
+# How often to ping an ``Anchor``, the idle connection that represents a login at the node, while
+# clients use that login. This keeps the node's idle ``timeout``, which is at least a second, from
+# closing it.
 ANCHOR_PING_S: Final = 0.5
 
-Login = tuple[str, tuple[bytes, ...]]  # the host and the logins of a profile
+Login = tuple[str, tuple[bytes, ...]]  # the client's host ("" if local) and its AUTH request
 
 
 class Borrower(Protocol):
-    """What the pool uses of a ``PooledUpstream``, whose module imports this one."""
+    """The interface of ``PooledUpstream`` that the pool uses. It avoids a circular import."""
 
     @property
     def is_spare(self) -> bool: ...
@@ -79,8 +83,8 @@ class Borrower(Protocol):
 class Anchor(Protocol):
     """A connection that is never lent, and represents all clients with one login at the node.
 
-    ACL DELUSER and CLIENT KILL USER close it like any other connection. The proxy then closes the
-    clients with that login.
+    An idle client may have no connection that ACL DELUSER or CLIENT KILL USER could close. These
+    commands close the anchor instead, and the proxy then closes the clients with that login.
     """
 
     @property
@@ -92,28 +96,38 @@ class Anchor(Protocol):
 
 
 class Group:
-    """The clients and connections that share one profile. The dicts are used as ordered sets."""
+    """Clients with the same login, database and options, and the connections that they share.
+
+    The dicts are used as ordered sets.
+    """
 
     def __init__(self, profile: Profile, state: ConnectionState) -> None:
         self.profile, self.state = profile, state
-        self.members: dict[Borrower, None] = {}  # the clients that are logged in with this profile
-        self.holders: dict[Borrower, None] = {}  # the clients and spares that hold a connection
-        self.offers = OrderedDict[Borrower, None]()  # the idle holders, the oldest first
+        self.members: dict[Borrower, None] = {}  # all clients of the group
+        # The owners of the group's connections: clients, and stand-ins for unused connections.
+        self.holders: dict[Borrower, None] = {}
+        # The owners of the connections that are idle and can be borrowed, the longest idle first.
+        self.offers = OrderedDict[Borrower, None]()
         self.waiters = OrderedDict[Borrower, None]()
         self.dialers: dict[Borrower, None] = {}
-        # The limit on concurrent dials. A few are enough for a burst, because the waiters use each
-        # new connection one after the other. The limit rises only while no borrower returns a
-        # connection, as when many workers begin to block.
+        # The limit on concurrent connection attempts. A few are enough for a burst of short
+        # requests, because the waiting clients use each new connection one after the other. The
+        # limit rises only while no client returns a connection, as when many workers begin a BLPOP.
         self.dials_max = DIALS_MIN
-        self.has_got_one_back = False  # whether a connection was returned since the last dial ended
-        # The client that tests whether the nodes accept the profile.
+        # Whether a client has returned a connection since the last new one was opened. If so,
+        # ``dials_max`` need not rise.
+        self.has_got_one_back = False
+        # The one client that is testing, on its own connection, whether the nodes accept the
+        # group's login and settings.
         self.pioneer: Borrower | None = None
-        # Spares may dial from this time on. It is infinite until a node has accepted the profile.
+        # The pool may open connections for this group from this time on. It is infinite until a
+        # node has accepted the group's login and settings.
         self.dial_after_s = math.inf
         # Whether the node said, on the last new connection, that it admits clients without a
         # password.
         self.admits_newcomers = True
-        self.is_serving = False  # guards ``Pool.serve`` against recursion
+        # True while ``Pool.serve`` is running for this group, to prevent recursion.
+        self.is_serving = False
 
     @property
     def login(self) -> Login:
@@ -128,10 +142,10 @@ class Group:
         return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
 
     def expects_offer(self, time_s: float) -> bool:
-        """Whether some borrower is likely to return its connection soon.
+        """Whether one of the group's connections is likely to become free soon.
 
-        That is one that waits for a prompt reply, or has only recently blocked or begun a
-        transaction.
+        That is so if it is used for an ordinary request, or for a blocking command or transaction
+        that was active within the last IDLE_S.
         """
         return any(
             each.hold_reason is KeepReason.REQUEST or each.silent_s(time_s) < IDLE_S
@@ -140,17 +154,20 @@ class Group:
 
 
 class _Account:
-    """The groups with one login, and their anchor."""
+    """The groups that share a login, and the ``Anchor`` connection that represents that login."""
 
     def __init__(self) -> None:
         self.groups: dict[Group, None] = {}
-        self.anchor: Anchor | None = None  # created when a client first gives up its connection
-        self.is_refused = False  # the nodes refused the anchor, so the groups do without one
+        # Created when the first client with this login is about to be left without a connection.
+        self.anchor: Anchor | None = None
+        # True if the nodes have refused the login of the ``Anchor`` connection. The pool then lends
+        # connections without waiting for one.
+        self.is_refused = False
         self.pinged_s = -math.inf
 
 
 class Pool:
-    """All groups of the proxy."""
+    """All shared connections of the proxy, grouped by their login, database and options."""
 
     def __init__(
         self, make_spare: Callable[[Group], Borrower], make_anchor: Callable[[Group], Anchor]
@@ -158,13 +175,15 @@ class Pool:
         self.make_spare, self._make_anchor = make_spare, make_anchor
         self._groups: dict[Profile, Group] = {}
         self._accounts: dict[Login, _Account] = {}
-        # The groups that ``cron`` has to check. The value says whether the group was used since its
-        # anchor was last pinged.
+        # The groups that ``cron`` has to check. The value is True if the group was used since the
+        # last keepalive ping for its login, so that another ping is needed.
         self.active: dict[Group, bool] = {}
-        self.kept_counts = Counter[KeepReason]()  # clients that keep their connection for good
+        # For each reason, the number of clients that have stopped sharing their connection for
+        # good.
+        self.kept_counts = Counter[KeepReason]()
 
     def find_group(self, host: str, state: ConnectionState) -> Group:
-        """Return the group for this state, and create it if there is none."""
+        """Return the group of clients with this host and these settings, creating it if needed."""
         profile = Profile.of(host, state)
         if (group := self._groups.get(profile)) is None:
             group = self._groups[profile] = Group(profile, state.copy_settings())
@@ -179,13 +198,15 @@ class Pool:
     # ---- Lending ----
 
     def serve(self, group: Group) -> None:
-        """Give the connections on offer to the clients that have waited longest, and dial for the rest."""
+        """Give idle connections to the longest-waiting clients, and open new ones for the rest."""
         if group.is_serving:
             return
         group.is_serving = True
         try:
             while group.waiters and group.offers:
-                holder = next(reversed(group.offers))  # take the newest, so the oldest can expire
+                # Take the most recently used connection, so that surplus ones stay idle and are
+                # closed.
+                holder = next(reversed(group.offers))
                 if holder.is_outdated:
                     holder.drop_connection()
                 elif holder.is_spare or self.ensure_anchor(group):
@@ -197,7 +218,8 @@ class Pool:
             else:
                 group.dials_max = DIALS_MIN
                 for dialer in [each for each in group.dialers if not each.has_socket]:
-                    dialer.drop_connection()  # it has not begun to connect, and is no longer needed
+                    # No client is waiting any more, so cancel the attempts that have not started.
+                    dialer.drop_connection()
         finally:
             group.is_serving = False
 
@@ -211,13 +233,13 @@ class Pool:
             group.pioneer.dial()
 
     def on_accepted(self, group: Group) -> None:
-        """A node has accepted the group's profile, so spares and an anchor may dial with it."""
+        """Allow the pool to open connections for this group, as a node has accepted its login."""
         group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
 
     def on_pioneer_done(self, group: Group) -> None:
-        """Resume serving a group after one client has tested its profile.
+        """Serve the waiting clients, now that one client has tested the group's login and settings.
 
-        If the node refused the profile, every waiter dials for itself, and so gets its own error.
+        If the node refused them, each waiting client connects by itself, and so gets its own error.
         """
         group.pioneer = None
         self.activate(group)
@@ -232,9 +254,9 @@ class Pool:
         group.has_got_one_back = False
 
     def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
-        """Pause dialing after a failed dial. The group's open connections stay in use.
+        """Pause opening connections after a failed attempt. The group's open ones stay in use.
 
-        Spares do not retry a refused login, because nodes throttle failed logins.
+        The pool does not retry a refused login, because nodes throttle failed logins.
         """
         group.dial_after_s = math.inf if is_login_refused else now_s() + REDIAL_S
         self.serve(group)
@@ -242,7 +264,11 @@ class Pool:
     # ---- Anchors ----
 
     def ensure_anchor(self, group: Group) -> bool:
-        """Start the anchor of this group's login if need be. Returns False while it is starting."""
+        """Open the ``Anchor`` connection for this group's login, unless it exists or was refused.
+
+        Returns False while it is still connecting. Clients must keep their connections until then,
+        or CLIENT KILL USER could miss them.
+        """
         account = self._accounts[group.login]
         if account.anchor is None and not account.is_refused:
             account.anchor = self._make_anchor(group)
@@ -252,7 +278,7 @@ class Pool:
         return [each for group in self._accounts[login].groups for each in group.members]
 
     def on_anchor_settled(self, login: Login) -> None:
-        """Serve the login's groups, whose lending was on hold while the anchor was starting."""
+        """Resume lending for this login, now that its ``Anchor`` has connected or has ended."""
         for group in [*self._accounts[login].groups]:
             self.serve(group)
 
@@ -262,7 +288,7 @@ class Pool:
         self.on_anchor_settled(login)
 
     def restart_anchor(self, login: Login) -> None:
-        """Replace an anchor that found no node in time, if its login still has clients."""
+        """Replace an ``Anchor`` connection that reached no node, if its login still has clients."""
         account = self._accounts[login]
         account.anchor = None
         for group in account.groups:
@@ -272,11 +298,11 @@ class Pool:
     # ---- For the watchdog and the metrics ----
 
     def cron(self, time_s: float) -> None:
-        """Dial again where that is due, close idle connections, and forget unused groups."""
+        """Retry failed connection attempts, close idle connections, and forget unused groups."""
         for group, was_used in [*self.active.items()]:
             if group.pioneer is not None and group.waiters:
-                # The client that tests the profile may be stuck on a dead route, so let one more
-                # waiter dial at each tick.
+                # These clients wait while another one tests the group's login. That test may hang
+                # on a dead network route, so let one more of them connect by itself at each tick.
                 group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)
@@ -320,7 +346,7 @@ class Pool:
         return sum(len(group.waiters) for group in self.active)
 
     def count_pooled(self) -> int:
-        """Count the connections that belong to the pool, lent or idle, including the anchors."""
+        """Count the pool's connections: lent, idle, and the ``Anchor`` of each login."""
         anchors = sum(each.anchor is not None for each in self._accounts.values())
         return anchors + sum(len(group.holders) for group in self._groups.values())
 

@@ -1,4 +1,8 @@
-"""The pool's connections that have no client: spares and anchors. ``pool.py`` says what they are for."""
+"""The pool's connections that have no client.
+
+A *spare* waits to be borrowed. An *anchor* is never lent, and represents the clients of one login
+at the node. ``pool.py`` explains both.
+"""
 
 from __future__ import annotations
 
@@ -18,24 +22,24 @@ from kvstore.proxy.upstream_states import CLOSED
 
 log = logging.getLogger(__name__)
 
-# The anchor's ping. It is named PING so that the session sends it without a batch header. The
-# actual request is ONCE ID, because an ACL may forbid PING.
+# The request that keeps an idle connection open. It is really ONCE ID, because an ACL may forbid
+# PING. It is labelled PING so that the session treats it as a read, and adds no ONCE BATCH header.
 _PING: Final[Request] = b"PING", pack(b"ONCE", b"ID")
 _NEEDS_LOGIN: Final = "NOAUTH Authentication required."
 
 
 def make_pool(shared: Shared) -> Pool:
-    """Return a pool whose spares and anchors connect like the proxy's other upstreams."""
+    """Create the pool, with the factories for its connections that have no client."""
     return Pool(partial(_Spare, shared), partial(_Anchor, shared))
 
 
 def _address_of(group: Group) -> str:
-    """Return the client address to report for a shared connection, or "" for local clients."""
+    """Return the client address that ONCE PROXY reports for a shared connection, or "" if local."""
     return group.profile.host and f"{group.profile.host}:0"
 
 
 class _Spare(PooledUpstream):
-    """An upstream without a client, which opens or holds one connection until it is borrowed."""
+    """A stand-in for a client, which opens or holds one connection until a client borrows it."""
 
     is_spare = True
 
@@ -54,10 +58,11 @@ class _Spare(PooledUpstream):
         Upstream.connect(self)
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
-        """Offer the connection once it is ready. Close it if the node sends anything after that."""
+        """Offer a new connection for borrowing. Close it if the node sends anything unrequested."""
         if self not in self._group.dialers or frames:
             self.drop_connection()
-        elif not self.session.is_logged_in:  # A password was set since its clients connected.
+        # The node demands a password, which it did not when the group's clients connected.
+        elif not self.session.is_logged_in:
             self.give_up(ReplyError(_NEEDS_LOGIN))
         else:
             self._pool.on_dialed(self._group, self)
@@ -85,16 +90,17 @@ class _Spare(PooledUpstream):
 
 
 class _Pinger(NoCaller):
-    """The ``Caller`` of an anchor, which drops all replies."""
+    """Receives and discards the replies to the keepalive pings of an ``_Anchor``."""
 
     def must_wait(self) -> bool:
         return False
 
 
 class _Anchor(Upstream):
-    """The connection that represents a login's idle clients at the node: see ``Anchor``.
+    """The connection that represents all idle clients with one login at the node.
 
-    After a failure it moves to the next node, like any idle connection.
+    If CLIENT KILL or ACL DELUSER closes it, the proxy closes those clients. After a failure it
+    reconnects to another node, like any idle connection.
     """
 
     def __init__(self, shared: Shared, group: Group) -> None:
@@ -109,7 +115,7 @@ class _Anchor(Upstream):
         self.connect()
 
     def ping(self) -> None:
-        """Send a ping. If the anchor has lost its node, this also makes it reconnect at once."""
+        """Send a keepalive ping. If the connection was lost, this also reconnects at once."""
         if not self.session.awaits_reply:
             self.send([_PING])
 
@@ -127,7 +133,7 @@ class _Anchor(Upstream):
         super().on_link_lost(failure)
 
     def _end(self, reason: str) -> None:
-        """Close the login's clients, because the node has closed the anchor on purpose."""
+        """Close all clients with this login, because the node has killed this connection."""
         members = self._members_at_loss
         for member in self._pool.list_members(self._login) if members is None else members:
             member.end_as_killed()

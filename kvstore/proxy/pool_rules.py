@@ -40,10 +40,12 @@ STATELESS: Final = KEY_READS | parse_names(
     PUBSUB ROLE SAVE SCRIPT SLOWLOG SPUBLISH TIME
     """
 )
-# The commands, and the subcommands of CLIENT, that change a client's profile if they succeed.
+# The commands, and the subcommands of CLIENT, that change a connection's login, database or
+# options. After one of them, the client shares connections with a different group of clients.
 _SETTINGS: Final = parse_names("AUTH HELLO SELECT")
 _CLIENT_SETTINGS: Final = parse_names("setinfo no-evict no-touch")
-# redis-py sends CLIENT MAINT_NOTIFICATIONS on each connection, and the node refuses it.
+# The subcommands of CLIENT that leave no state on the connection. MAINT_NOTIFICATIONS, which
+# redis-py sends on each connection, is among them because the node refuses it.
 _STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications")
 # These commands leave state on the connection, but the proxy tracks it and knows when it ends.
 _TRANSACTIONS: Final = parse_names("WATCH UNWATCH MULTI EXEC DISCARD")
@@ -52,19 +54,20 @@ _POPS: Final = parse_names("LPOP RPOP LMPOP LMOVE RPOPLPUSH SPOP ZPOPMIN ZPOPMAX
 
 
 class KeepReason(StrEnum):
-    """Why a client holds a connection that it does not lend. The values label /metrics."""
+    """Why a client's connection cannot be lent to others. The values are labels in /metrics."""
 
-    # Temporary reasons.
+    # Reasons that end with the request or the transaction.
     REQUEST = auto()
     BLOCKED = auto()
     TRANSACTION = auto()
     # Reasons that last until the client disconnects.
-    SUBSCRIPTION = auto()  # also MONITOR and FOLLOW
+    SUBSCRIPTION = auto()  # pub/sub, MONITOR or FOLLOW
     TRACKING = auto()
     NAME = auto()
     CLIENT_ID = auto()
-    # The client has popped an element. A node that is out of memory reserves room for the writes of
-    # such a connection, so that workers can drain their queues (ADR 51).
+    # The client has popped an element, so it is probably a queue worker. A node that is out of
+    # memory still accepts some writes on a connection that has popped, so that workers can drain
+    # their queues (ADR 51). The client would lose that privilege on another connection.
     WORKER = auto()
     OTHER_COMMAND = auto()
 
@@ -78,10 +81,10 @@ _CLIENT_KEEP_REASONS: Final = {
 
 
 def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepReason | None:
-    """Return why this request makes its client keep the connection for good, or None.
+    """Return why this request stops its client from ever sharing a connection again, or None.
 
-    A blocking pop outside a transaction returns None here. Its client keeps the connection only
-    once it has got an element.
+    The result is None for a blocking pop outside a transaction. Such a client stops sharing only
+    once it has actually received an element.
     """
     name, data = request
     if name in BLOCKING_POPS:
@@ -114,11 +117,15 @@ class Profile(NamedTuple):
 
 
 def predict_state(state: ConnectionState, request: Request) -> ConnectionState | None:
-    """Return the state that follows if this request succeeds, or None if it changes no setting."""
+    """Return the connection's state after this request, such as AUTH or SELECT, has succeeded.
+
+    Returns None for a request that changes no login, database or option.
+    """
     name, data = request
     if name in _SETTINGS or (name == b"CLIENT" and first_argument(data) in _CLIENT_SETTINGS):
         predicted = state.copy_settings()
-        with suppress(ValueError, IndexError, StopIteration):  # The node will say what is wrong.
+        # A malformed request gives None. The node will answer it with an error.
+        with suppress(ValueError, IndexError, StopIteration):
             predicted.record(request, b"OK")
             return predicted
     return None

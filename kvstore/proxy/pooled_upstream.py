@@ -1,19 +1,19 @@
-"""``PooledUpstream``: an ``Upstream`` that borrows its connection from the ``Pool``.
+"""``PooledUpstream``: an ``Upstream`` that borrows its connection to a node from the ``Pool``.
 
-Only the socket changes hands. The session, with the client's state, scripts and place at the write
-barrier, stays with the client. A borrower whose connection fails dials for itself and resumes its
-batch, exactly as without the pool.
+Only the socket changes hands. The session, with the client's state, scripts and queued requests,
+stays with the client. If a borrowed connection fails, the client opens its own and retries its
+requests, exactly as without the pool.
 
-Rule 1: a connection is offered only while no reply is due on it, and it has no WATCH or MULTI. If a
+Rule 1: a connection is lent only while no reply is due on it, and it has no WATCH or MULTI. If a
 client leaves sooner, its connection is closed. So a reply never reaches another client.
 Rule 2: a single AUTH, HELLO, SELECT or similar request is sent on a connection that already has the
-profile which the request would produce (the *predicted* profile). There it changes nothing, whether
-it succeeds or fails. So the node checks each client's own login, and a client that connects for one
-request needs no handshake. If the request fails, the connection is returned before the client sends
-anything else.
+settings which the request would produce. For example, SELECT 3 goes to a connection that is in
+database 3, where it changes nothing. So the node checks each client's own login, and yet a client
+that connects for one request needs no new connection. If the request fails, the client must not
+have those settings, so it returns the connection before it sends anything else.
 Rule 3: a new client without a login is admitted only if the node would admit a new connection now.
-Rule 4: before a borrower sends, the node gets the client's scripts if it may lack them. Before a
-WAIT, the node is told that the client has written on other connections.
+Rule 4: before a client sends on a borrowed connection, the node gets its scripts if it may lack
+them. Before a WAIT, the node is told that the client has written on other connections.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _NAME: Final = itemgetter(0)  # gets the command name of a request
 
 
 class PooledUpstream(Upstream):
-    """A client's upstream, which holds a connection to a node only while it needs one."""
+    """A client's link to the cluster, which borrows a connection only while it needs one."""
 
     is_spare = False
 
@@ -51,28 +51,36 @@ class PooledUpstream(Upstream):
         assert shared.pool is not None
         self._pool, self._host = shared.pool, remote_address.rpartition(":")[0]
         self.relay.hides_client_id = True
-        # Why the client keeps its connection for good. Once this is set, it acts like a plain
-        # ``Upstream``.
+        # Why the client has stopped sharing its connection for good, for example after SUBSCRIBE.
+        # Once this is set, it acts like an ``Upstream`` without a pool.
         self._keep_reason: KeepReason | None = None
-        # The group in which this client is a member, holds a connection, waits for one, or tests
-        # the profile.
+        # The pool's groups in which this client has a role, or None. In order: the group that
+        # matches its settings, the group whose connection it holds, the group for whose connection
+        # it waits, and the group whose login it is testing. They can differ around AUTH or SELECT.
         self._member_of: Group | None = None
         self._holder_in: Group | None = None
         self._waiter_in: Group | None = None
         self._pioneer_of: Group | None = None
         self._wait: Outage | None = None  # measures how long it has waited for a connection
-        # What the client's requests may have changed since it last offered its connection.
+        # Whether the client has sent a request that may change its settings, a MULTI, or a WAIT,
+        # since it last made its connection available to others.
         self._may_have_new_profile, self._may_be_in_transaction = True, False
         self._may_wait_for_replicas = False
-        # The state of the connection that it currently holds.
+        # When the connection that this client currently holds was opened.
         self._opened_s = math.inf
-        # A request such as AUTH for which it has borrowed a connection of the profile that would
-        # result. It is set until the outcome is known.
+        # A pending request such as SELECT 3, for which the client has borrowed a connection that
+        # already has the resulting settings. If the request fails, that connection must be
+        # returned.
         self._predicted: Request | None = None
-        self._is_spoiled = False  # its state at the node is uncertain, so it is not lent again
-        self._is_checked = True  # whether the client's admission and scripts were checked on it
+        # True if the connection's state at the node is uncertain, so that it must not be lent
+        # again.
+        self._is_spoiled = False
+        # False after borrowing a connection, until it is checked that the node would accept this
+        # client and has its scripts.
+        self._is_checked = True
         self._knows_writes = True
-        # The member id of a node that had all of this client's scripts, and when that was.
+        # The member id of a node that was known to have all of this client's scripts, and the time
+        # at which that was known.
         self._scripts_seen = b"", -math.inf
 
     # ---- Requests ----
@@ -85,7 +93,7 @@ class PooledUpstream(Upstream):
         Upstream.send(self, requests)
 
     def _classify(self, requests: list[Request]) -> None:
-        """Record what state these requests may leave on the connection."""
+        """Note whether these requests change settings, open a transaction, or rule out sharing."""
         self._may_have_new_profile = True
         for request in requests:
             self._may_be_in_transaction |= request[0] == b"MULTI"
@@ -99,11 +107,12 @@ class PooledUpstream(Upstream):
         """Leave the pool for good, and keep the current connection if there is one."""
         self._keep_reason, self.relay.hides_client_id = reason, False
         self._pool.kept_counts[reason] += 1
-        self._may_wait_for_replicas = True  # assume so, as later requests are not classified
+        # Later requests are no longer inspected, so assume that any of them may be a WAIT.
+        self._may_wait_for_replicas = True
         self._stop_waiting()
         self._set_membership(None)
-        # A connection that was borrowed for a pending AUTH or SELECT must go back if that request
-        # fails.
+        # Take the connection out of the pool, unless it was borrowed for a pending AUTH or SELECT.
+        # It would have to be returned if that request fails.
         if self._predicted is None:
             self._stop_holding()
 
@@ -113,10 +122,10 @@ class PooledUpstream(Upstream):
         Upstream._send_batch(self)
 
     def _prepare_batch(self) -> None:
-        """Make sure that the connection suits the next batch.
+        """Make sure that the connection has the right settings and scripts for the queued requests.
 
-        This may give the connection away, or start preparatory requests on it. So the caller must
-        check again whether the upstream is ready.
+        This may return the connection to the pool, or start preparatory requests on it. So the
+        caller must check again whether it can send.
         """
         queued = self.session.queued
         if self._predicted is not None:
@@ -132,9 +141,10 @@ class PooledUpstream(Upstream):
             self._check_connection()
 
     def _find_predicted_group(self) -> Group | None:
-        """Return the group that the client would join if its next request succeeds.
+        """Return the group of clients that this one would join if its queued request succeeds.
 
-        Returns None unless exactly one request is queued, and it changes a setting as AUTH does.
+        Returns None unless exactly one request is queued, and it changes a setting as AUTH or
+        SELECT do.
         """
         session = self.session
         if len(session.queued) == 1 and (state := predict_state(session.state, session.queued[0])):
@@ -142,7 +152,10 @@ class PooledUpstream(Upstream):
         return None
 
     def _settle_prediction(self) -> None:
-        """After a request such as AUTH, return the borrowed connection if that request failed."""
+        """After AUTH or SELECT, return the borrowed connection to the pool if the request failed.
+
+        That connection has the login or database that the client asked for and did not get.
+        """
         self._predicted = None
         if self._holder_in is not self._find_own_group():
             self._give_to_spare()
@@ -153,20 +166,22 @@ class PooledUpstream(Upstream):
         if self._predicted is None:
             super()._on_logged_in()
             return
-        self.session.is_logged_in = True  # the borrowed connection is already in session mode
+        # A borrowed connection has sent ONCE HELLO already, so there is nothing more to set up.
+        self.session.is_logged_in = True
         if self._holder_in is not None and not self._holder_in.is_accepted:
             self._pool.on_accepted(self._holder_in)
 
     # ---- What a borrowed connection has to learn first (rules 3 and 4) ----
 
     def _check_connection(self) -> None:
-        """Start any requests that a borrowed connection needs before the client's next batch."""
+        """Send the internal requests that a borrowed connection needs before its first use."""
         session = self.session
         needs_admission = not (self._is_checked or session.is_logged_in or self._is_logging_in)
         needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
         needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
         self._is_checked = self._predicted is None
-        # Inside MULTI, the node would queue the proxy's own request. Reconnect instead.
+        # Before a WAIT, the node must be told of the client's writes on other connections. Inside
+        # MULTI it would only queue that request, so reconnect: the handshake tells it too.
         if needs_writes and session.state.transaction:
             self._disconnect()
         elif needs_admission or needs_scripts or needs_writes:
@@ -179,15 +194,15 @@ class PooledUpstream(Upstream):
 
     @property
     def _member_id(self) -> bytes:
-        """The member id of the connection's node, or empty if the node has given no token."""
+        """The member id of the connected node, or b"" if the node has not identified itself."""
         return self.session.token.partition(b":")[2].partition(b":")[0]
 
     def _has_scripts(self) -> bool:
-        """Whether the node is sure to have the client's scripts.
+        """Whether the node behind the borrowed connection is sure to have the client's scripts.
 
-        That is so if this connection was already open when its node was last known to have them,
-        because it then leads to the same process. If that process has evicted a script since, it
-        ends the connection when the script is called.
+        It is, if that node had them at a time when this connection was already open, because the
+        node cannot have restarted since. If it has evicted a script meanwhile, it closes the
+        connection when the script is called.
         """
         member_id = self._member_id
         if self.session.scripts.is_empty:
@@ -197,9 +212,11 @@ class PooledUpstream(Upstream):
     async def _introduce_client(
         self, needs_admission: bool, needs_scripts: bool, needs_writes: bool
     ) -> None:
-        """Check the client's admission, load its scripts and announce its writes, as needed.
+        """Prepare a borrowed connection for this client, with up to three steps.
 
-        If this raises a LinkError, the client dials a connection of its own.
+        Check that the node still accepts clients without a password. Load the client's scripts. And
+        tell the node of the client's earlier writes, so that WAIT covers them. If this raises a
+        LinkError, the client opens a connection of its own.
         """
         session, deadline = self.session, NO_DEADLINE
         if needs_admission:
@@ -224,7 +241,9 @@ class PooledUpstream(Upstream):
         if self._holder_in is None and self._keep_reason is None and session.is_logged_in:
             self._file_connection()
         if frames and not session.in_flight:
-            self._is_spoiled = True  # the node has sent a frame that answers no request
+            # The node has sent something that no request asked for, so never lend this connection
+            # again.
+            self._is_spoiled = True
         Upstream.on_frames(self, frames, scanner)
         if self._holder_in is not None and self._is_ready and not session.awaits_reply:
             self._is_spoiled |= scanner.has_rest
@@ -247,7 +266,10 @@ class PooledUpstream(Upstream):
         return not (session.in_flight or has_state or self.relay.long_frame_head)
 
     def _offer(self) -> None:
-        """Offer the connection to the group, if it is clean. The client has all its replies."""
+        """Let other clients borrow the connection, unless it has a WATCH or an open transaction.
+
+        Call this when the client has all its replies.
+        """
         if self._predicted is not None:
             self._settle_prediction()
         if self._keep_reason is not None or not self._is_connection_clean():
@@ -287,7 +309,7 @@ class PooledUpstream(Upstream):
             self._member_of = group
 
     def _file_connection(self) -> Group:
-        """Register the connection with the group of the client's current profile, and return it."""
+        """Register the connection in the group for the client's settings, and return the group."""
         group = self._find_own_group()
         if self._holder_in is not group:
             self._stop_holding()
@@ -308,7 +330,10 @@ class PooledUpstream(Upstream):
         self._waiter_in = self._wait = None
 
     def _check_pioneer(self, *, has_answer: bool) -> None:
-        """Tell the pool once this client's own connection shows if nodes accept its profile."""
+        """Tell the pool whether the node has accepted the login that this client is testing.
+
+        Other clients with the same settings are waiting for that. Does nothing until it is known.
+        """
         group, session = self._pioneer_of, self.session
         assert group is not None
         is_logged_in = session.is_logged_in or bool(session.state.logins)
@@ -323,13 +348,16 @@ class PooledUpstream(Upstream):
     # ---- Getting a connection ----
 
     def connect(self) -> None:
-        """Borrow a connection, or dial one if the node has to restore or resume something."""
+        """Borrow a connection from the pool, or open a new one if borrowing won't do.
+
+        A new one is needed after a failure, for example, or to restore a WATCH or MULTI.
+        """
         session = self.session
         if self._state is not DISCONNECTED or self._waiter_in is not None:
             return
         if self._keep_reason or self._outage or not self._is_connection_clean():
             super().connect()
-        # A client that is held at the write barrier needs no connection yet.
+        # A client that must wait for a disconnected client's write needs no connection yet.
         elif not (session.queued and self._caller.must_wait()):
             group = self._find_predicted_group() if self._may_have_new_profile else None
             group = group or self._find_own_group()
@@ -342,7 +370,7 @@ class PooledUpstream(Upstream):
             self._pool.serve(group)
 
     def dial(self) -> None:
-        """Stop waiting for the group, and connect as without a pool."""
+        """Stop waiting for a pooled connection, and open a new one as if there were no pool."""
         if self._waiter_in is not None and self._waiter_in.pioneer is self:
             self._pioneer_of = self._waiter_in
         self._outage = self._wait
@@ -352,8 +380,8 @@ class PooledUpstream(Upstream):
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
         await super()._handshake(outage, deadline)
         self._is_checked = self._knows_writes = True
-        # A node before 0.9.0 sends no greeting, and cannot say why it closed a connection. So do
-        # not share connections to it.
+        # Do not share a connection to a node before 0.9.0. Such a node cannot say why it has closed
+        # a connection, so the proxy could not pass a CLIENT KILL on to the right clients.
         self._is_spoiled = self._greeting is None
 
     async def _begin_session(
@@ -366,7 +394,7 @@ class PooledUpstream(Upstream):
             self._find_own_group().admits_newcomers = self._greeting.admits_newcomers
 
     def take_connection(self, holder: Borrower, group: Group) -> None:
-        """Take the connection that ``holder`` has offered, and send what is queued."""
+        """Take over the idle connection of ``holder``, and send the queued requests."""
         assert isinstance(holder, PooledUpstream)
         self._stop_waiting()
         self._move_connection_from(holder, group)
@@ -377,7 +405,8 @@ class PooledUpstream(Upstream):
         self._is_checked, self._knows_writes = False, not session.writer_token
         if session.queued or not session.is_logged_in:
             self._send_batch()
-        else:  # nothing is queued: the client only needs the node's request size limit
+        # Nothing is queued. The client has connected only to learn the node's request size limit.
+        else:
             asyncio.get_running_loop().call_soon(self._report_ready)
 
     def _report_ready(self) -> None:
@@ -392,7 +421,7 @@ class PooledUpstream(Upstream):
     # ---- Letting go of a connection ----
 
     def _give_to_spare(self) -> None:
-        """Hand the connection to a spare of its group, so that other clients can borrow it."""
+        """Return the connection to the pool, which holds it until a client borrows it."""
         group, spare = self._holder_in, None
         if group is not None and not self._is_spoiled:
             spare = cast("PooledUpstream", self._pool.make_spare(group))
@@ -404,7 +433,7 @@ class PooledUpstream(Upstream):
             spare._offer()
 
     def drop_connection(self) -> None:
-        """Close the connection that this client has offered, unless a borrower has taken it."""
+        """Close this client's idle connection to the node, unless another client has taken it."""
         self._disconnect()
 
     def _close_socket(self) -> None:
@@ -439,9 +468,9 @@ class PooledUpstream(Upstream):
         super().give_up(error)
 
     def end_as_killed(self) -> None:
-        """Close the client's connection, because the node has closed its anchor on purpose."""
-        # A client with a request in flight or an open transaction holds a connection. The node
-        # decides about that connection itself, and may have spared it.
+        """Close this client, because the node has killed the ``Anchor`` connection of its login."""
+        # Skip a client with a request in flight or an open transaction. It has a connection to the
+        # node, so the node has either killed that one too or deliberately spared it.
         is_in_transaction = self._is_ready and not self._is_connection_clean()
         if self._member_of is not None and not (self.session.in_flight or is_in_transaction):
             self._end(CLOSED_BY_NODE)
@@ -458,7 +487,7 @@ class PooledUpstream(Upstream):
 
     @property
     def hold_reason(self) -> KeepReason | None:
-        """Why this client does not offer its connection now, or None if it does."""
+        """Why other clients cannot borrow this client's connection now, or None if they can."""
         session = self.session
         if session.in_flight and session.is_blocked:
             return KeepReason.BLOCKED
@@ -469,7 +498,8 @@ class PooledUpstream(Upstream):
     @property
     def needs_move(self) -> bool:
         if self._state is DISCONNECTED and self._member_of is not None:
-            # An idle client needs no connection. The anchor of its login moves instead.
+            # An idle client need not reconnect, because it will borrow a connection for its next
+            # request. Only one with a WATCH or MULTI has state to restore.
             return not self._is_connection_clean()
         return super().needs_move
 

@@ -1,15 +1,15 @@
 """Returns the element of a blocking pop to the cluster if it did not reach the application (G12).
 
-Rule 1: an element is requeued only if it was certainly not read. A reset alone does not prove that,
-because some libraries close every connection with a reset.
-Rule 2: until ONCE ACK, the node requeues an element by itself. After that, the proxy has to send
-ONCE NACK.
-Rule 3: the proxy may exit at any time, and then nobody sends ONCE NACK. So when the proxy gives up
-on an ONCE ACK, it hands the element to the application, although that may deliver it twice. And a
-stopping proxy requeues the elements that have not arrived.
-Rule 4: ONCE NACK needs the pop's session, which would expire before a silent worker is declared
-gone (``kvstore/system/keepalive.py``). So the proxy renews the session while the element is on its
-way.
+Rule 1: an element is put back only if it was certainly not read. A TCP reset alone does not prove
+that, because some libraries close every connection with a reset.
+Rule 2: the proxy confirms each element with ONCE ACK before passing it on. Until then, the node
+puts it back by itself after a failure. From then on, the proxy has to send ONCE NACK for that.
+Rule 3: no element may depend on a later ONCE NACK, because the proxy may exit first. So if ONCE ACK
+gets no answer, the application gets the element, although it may then be delivered twice. And a
+stopping proxy puts back the elements that have not reached their clients.
+Rule 4: ONCE NACK works only while the session that popped the element exists. That session would
+expire before an unresponsive client is declared gone (``kvstore/system/keepalive.py``). So the
+proxy renews the session while the element is on its way.
 """
 
 from __future__ import annotations
@@ -35,20 +35,21 @@ from kvstore.system.keepalive import unanswered_count
 
 log = logging.getLogger(__name__)
 
-RETURN_S: Final = 2.0  # the last seconds of a stop are for requeuing undelivered elements
+# A stopping proxy reserves this long before its exit to put back undelivered popped elements.
+RETURN_S: Final = 2.0
 _ARRIVAL_S: Final = 0.5  # a host may delay its TCP acknowledgment for this long (RFC 1122)
 _RETRY_S: Final = 1.0
-_SO_NWRITE: Final = 0x1024  # macOS
+_SO_NWRITE: Final = 0x1024  # macOS's socket option for the number of bytes in the send buffer
 
 
 @dataclass(slots=True)
 class _Delivery:
-    """An element that was written to an application."""
+    """A popped element that was written to an application's socket, but may not have arrived."""
 
     pop: Pop
     end_bytes: int  # the offset in the client's output at which its reply ends
     sent_s: float
-    renewed_s: float  # when its session was last used
+    renewed_s: float  # when the session that popped the element was last kept from expiring
 
 
 class Deliveries:
@@ -64,12 +65,15 @@ class Deliveries:
         return bool(self._pops)
 
     def add(self, pop: Pop, end_bytes: int) -> None:
-        """Record an element that ends at this offset of the next write."""
+        """Track a popped element whose reply ends at offset ``end_bytes`` of the next write."""
         time_s = now_s()
         self._pops.append(_Delivery(pop, self.written_bytes + end_bytes, time_s, time_s))
 
     def settle(self, undelivered_bytes: int) -> None:
-        """Forget the elements that lie before the last ``undelivered_bytes`` of the output."""
+        """Stop tracking the popped elements that have reached the client's host.
+
+        All output has arrived, except for its last ``undelivered_bytes``.
+        """
         self._pops = self._in_transit(undelivered_bytes)
 
     def _in_transit(self, undelivered_bytes: int) -> list[_Delivery]:
@@ -77,17 +81,20 @@ class Deliveries:
         return [each for each in self._pops if each.end_bytes > delivered_bytes]
 
     def is_in_transit(self, undelivered_bytes: int) -> bool:
-        """Whether an element has not arrived."""
+        """Whether some popped element has not yet reached the client's host."""
         return bool(self._in_transit(undelivered_bytes))
 
     def is_too_late(self, undelivered_bytes: int, time_s: float, exit_s: float) -> bool:
-        """Whether an element that has not arrived must go back now, because the proxy exits."""
+        """Whether the proxy exits so soon that undelivered elements must be put back now."""
         return time_s >= exit_s - RETURN_S and any(
             time_s >= each.sent_s + _ARRIVAL_S for each in self._in_transit(undelivered_bytes)
         )
 
     def renew_sessions(self, shared: Shared, undelivered_bytes: int, time_s: float) -> None:
-        """Keep the sessions of the elements that have not arrived from expiring (rule 4)."""
+        """Keep the sessions that popped the undelivered elements from expiring.
+
+        An element can be put back only while its session exists.
+        """
         for each in self._in_transit(undelivered_bytes):
             if time_s >= each.renewed_s + SESSION_RENEWAL_S:
                 each.renewed_s = time_s
@@ -103,10 +110,13 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
 
     ``error`` is the exception that ended the connection, if any.
     """
-    if sock.family == socket.AF_UNIX:  # on a Unix socket, a reset does prove unread data
+    # A Unix socket reports a reset only if the peer has closed it with data unread.
+    if sock.family == socket.AF_UNIX:
         return int(isinstance(error, ConnectionResetError))
     if isinstance(error, ConnectionResetError) and not unanswered_count(sock):
-        return 0  # the data may have arrived, with only its TCP acknowledgment delayed
+        # Nothing was retransmitted before the reset. So the data may have arrived, with only its
+        # TCP acknowledgment delayed.
+        return 0
     with suppress(OSError, ValueError, struct.error):
         if sys.platform == "darwin":
             return int(sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
@@ -115,7 +125,10 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
 
 
 async def _renew(shared: Shared, pop: Pop) -> None:
-    """Renew the pop's session. A failure is ignored, as more renewals come before it expires."""
+    """Keep the session that popped this element from expiring.
+
+    A failure is ignored, because there will be further attempts before the session expires.
+    """
     await ask(shared, pop.logins, pop.renewal)
 
 

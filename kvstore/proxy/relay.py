@@ -1,9 +1,10 @@
-"""``Relay``: matches a node's frames to a session's requests, and says what the application gets. No I/O.
+"""``Relay``: matches a node's replies to requests, and decides what the application gets. No I/O.
 
-A frame is normally passed on only when it is complete, so that after a failure another node can
-send it again. To bound memory, a frame of more than WHOLE_FRAME_BYTES_MAX is passed on in parts. A
-failure in the middle of such a frame ends the connection, and libraries then repeat their whole
-pipeline. So a pipeline that contains a write gets only complete frames.
+A *frame* is one reply or pushed message. It is normally passed on only when it is complete, so that
+after a failure another node can send it again. To bound memory, a frame of more than
+WHOLE_FRAME_BYTES_MAX is passed on in parts. A failure in the middle of such a frame ends the
+connection, and libraries then repeat their whole pipeline. So a pipeline that contains a write gets
+only complete frames.
 """
 
 from __future__ import annotations
@@ -19,44 +20,46 @@ from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode
 from kvstore.proxy.subscriptions import Subscriptions
 
 WHOLE_FRAME_BYTES_MAX: Final = 1024 * 1024
-_HEAD_BYTES: Final = 64  # enough of a frame's beginning to tell its kind
+_HEAD_BYTES: Final = 64  # enough of a frame's beginning to tell a pushed message from a reply
 _ERROR_OR_PUSH: Final = (ERROR, PUSH)
 _DECODED: Final = BLOCKING_POPS | {ACK, FENCE, b"WATCH", b"EXEC"}
 _EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
 _UNKNOWN: Final = encode_error("UNKNOWN the request took effect once or not at all")
 _LOST_READ: Final = encode_error("ERR the reply to this read was lost in a failover: send it again")
 
-# Returns what the application gets in place of a reply.
+# A function that takes a node's reply, and returns the bytes to send to the application instead.
 ReplyEditor = Callable[[bytes], bytes]
 _CLIENT_ID: Final = re.compile(rb"(\$2\r\nid\r\n:)\d+")
 
 
 class Relay:
-    """The replies of one application's connection."""
+    """Turns a node's replies and pushed messages into the output for one application connection."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self.subscriptions: Subscriptions | None = None  # created by the first subscribing request
-        # Whether HELLO reports the id 0, because the true id would name a shared connection.
+        # Whether to replace the client id in HELLO's reply by 0. With a pool, the true id belongs
+        # to a connection that other clients use too.
         self.hides_client_id = False
         self.is_redirect_target = False  # the target of another client's CLIENT TRACKING REDIRECT
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
         # Set when ``take`` returns the element of a blocking pop. The caller clears it.
         self.pop: Pop | None = None
         self.long_frame_head = b""  # the first bytes of a frame that is being passed on in parts
-        # The session's ``batch_count`` at the start of the current pipeline. A pipeline starts when
-        # the application sends while no reply is due.
+        # The session's ``batch_count`` when the current pipeline began. If the count has grown
+        # since, the pipeline has sent a write. A pipeline begins when the application sends while
+        # no reply is due.
         self.pipeline_start = 0
         self._edit_reply: ReplyEditor | None = None
 
     @property
     def is_listening(self) -> bool:
-        """Whether the node may send messages at any time."""
+        """Whether the node may push messages at any time, as for pub/sub or CLIENT TRACKING."""
         return self.is_subscriber or self._gets_invalidations
 
     @property
     def is_subscriber(self) -> bool:
-        """Whether it listens to pub/sub, MONITOR or FOLLOW."""
+        """Whether the connection has pub/sub subscriptions, or has sent MONITOR or FOLLOW."""
         return self.subscriptions is not None and self.subscriptions.is_listening
 
     @property
@@ -65,7 +68,7 @@ class Relay:
 
     @property
     def has_sent_write(self) -> bool:
-        """Whether the current pipeline has sent the node a batch that may write."""
+        """Whether the current pipeline has sent the node a request that may write."""
         return self._session.batch_count > self.pipeline_start
 
     @property
@@ -81,7 +84,10 @@ class Relay:
         return found is not None and found.only_subscribes and not self._gets_invalidations
 
     def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
-        """Prepare for the reply to a request that is alone in flight."""
+        """Prepare for the reply to a request that is sent with no other request in flight.
+
+        If ``edit_reply`` is given, the application gets its result in place of the reply.
+        """
         self._edit_reply = edit_reply
         if request[0] in STREAMING:
             self.subscriptions = self.subscriptions or Subscriptions()
@@ -93,7 +99,7 @@ class Relay:
         return b"" if self.drops_replies and reply[0] == ERROR else reply
 
     def takes_unchanged(self, frames: list[bytes]) -> bool:
-        """The fast path of ``take``: consume the replies to a whole batch, if none needs editing.
+        """The fast path of ``take``: consume the replies to all requests in flight, unedited.
 
         Returns False, and consumes nothing, if the frames have to go through ``take``.
         """
@@ -114,8 +120,8 @@ class Relay:
             return frame if self.take(head) else b""
         session, subscriptions = self._session, self.subscriptions
         ends_reply = subscriptions.ends_reply(frame) if subscriptions else frame[0] != PUSH
-        # Pass on a frame that completes no request: a message, or an error with which the node ends
-        # a feed or announces a close.
+        # Pass on a frame that completes no request. That is a pushed message, or an unrequested
+        # error, as when the node ends a subscription or is about to close the connection.
         if not (ends_reply and session.in_flight):
             return frame
         name = session.in_flight[0][0]
@@ -133,8 +139,8 @@ class Relay:
     def _take_decoded(self, frame: bytes) -> bytes:
         """Consume a reply that the session has to inspect, and return the bytes to pass on.
 
-        The result is empty if the application's reply is still to come, as after a pop that awaits
-        its ONCE ACK.
+        The result is empty if the application must not get a reply yet. A popped element, for
+        example, is held back until the node has answered the ONCE ACK that confirms its receipt.
         """
         session = self._session
         name, value = session.in_flight[0][0], frame
@@ -150,17 +156,21 @@ class Relay:
         if name == ACK:
             self.pop, session.pops = session.pops[-1], []
             return bytes(reply)
-        return value if reply is decoded else b"+%b\r\n" % reply  # WATCH's reply, minus its token
+        # Only the reply to WATCH is changed: the node's "OK <token>" becomes "OK".
+        return value if reply is decoded else b"+%b\r\n" % reply
 
     def _needs_value(self) -> bool:
-        """Whether the session needs the value of the next reply, even if it is no error."""
+        """Whether the next reply must be decoded for the session, even if it is not an error."""
         name, transaction = self._session.in_flight[0][0], self._session.state.transaction
         if name == b"EXEC":
             return any(queued in STATEFUL for queued, _ in transaction[1:])
         return name in (ACK, b"WATCH")
 
     def take_part(self, scanner: ReplyScanner) -> bytes:
-        """Take the received part of a long, incomplete frame, or b"" if it must be held back."""
+        """Return the received part of a very long reply or message, to pass it on early.
+
+        Returns b"" if it has to be buffered until it is complete.
+        """
         if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
             return b""
         if not self.long_frame_head and self.has_sent_write:
@@ -179,14 +189,15 @@ class Relay:
         return b"" if self.drops_replies and not is_message else part
 
     def forget_feeds(self) -> bool:
-        """Forget the subscriptions and the tracking of a lost connection.
+        """Forget the subscriptions and the CLIENT TRACKING state of a lost connection.
 
-        Returns whether another node can still give the replies that are due.
+        Returns whether the unanswered requests can still be retried on another node.
         """
         subscriptions, session = self.subscriptions, self._session
         session.state.is_tracking = self.is_redirect_target = False
         if subscriptions is None or not subscriptions.is_listening:
-            return not self.long_frame_head  # a first SUBSCRIBE is simply sent again
+            # The client has no subscription yet, so even a pending SUBSCRIBE can be sent again.
+            return not self.long_frame_head
         self.subscriptions = None
         # A node without the subscriptions would answer differently: in RESP2 a subscriber's PING
         # has a special reply, and each confirmation contains the number of subscriptions.

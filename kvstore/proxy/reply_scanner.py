@@ -15,23 +15,23 @@ PUSH: Final = ord(">")
 NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n")
 _LINES: Final = b"+-:_,#("
 _BULKS: Final = b"$=!"
-# For each aggregate type, the number of values per counted element: two for a map. Attributes are
-# missing, because nodes never send them.
+# For each aggregate type, how many values follow per element in its header: two for a map. RESP3's
+# attribute type is left out, because nodes never send it.
 _AGGREGATES: Final = {ord("*"): 1, ord("~"): 1, PUSH: 1, ord("%"): 2}
 _HEADER_BYTES_MAX: Final = 24
-# The size of the whole frame, for each header of a short bulk string.
+# Maps the header of a short bulk string to the size of the whole value: 9 for "$3" with its CRLF.
 _BULK_SIZES: Final = {
     header: len(header) + length + 2 for length in range(1025) for header in [b"$%d\r\n" % length]
 } | {null: len(null) for null in NULLS}
 _BULK_HEADERS: Final = {length: b"$%d" % length for length in range(1025)}
-# In a reply with many elements, short strings are skipped in bulk, by splitting this many bytes at
-# once.
+# For speed, a reply with many short strings is scanned with one ``split`` per this many bytes, and
+# not element by element.
 _SPLIT_BYTES: Final = 16 * 1024
 _SPLIT_VALUES_MIN: Final = 16
 
 
 class ReplyScanner:
-    """Incremental scanner of frames. Its time is linear in the bytes."""
+    """Splits a node's byte stream into replies and pushed messages, in linear time."""
 
     __slots__ = ("_bulk_left_bytes", "_header", "_is_in_line", "_missing", "begun")
 
@@ -40,7 +40,7 @@ class ReplyScanner:
         # only the rest of that frame.
         self.begun = bytearray()
         self._header = b""  # an incomplete header line, which comes after ``begun``
-        self._missing = 0  # how many values of the frame still lack their first line
+        self._missing = 0  # how many values of the current frame, nested ones too, are yet to begin
         self._bulk_left_bytes = 0
         self._is_in_line = False  # inside a one-line value, such as a long simple string
 
@@ -92,7 +92,9 @@ class ReplyScanner:
                 count, size_bytes, is_regular = _short_strings(
                     data[at : at + _SPLIT_BYTES], missing
                 )
-                if not is_regular:  # do not try another split on the same bytes
+                # The fast scan has met something other than a short string. Scan these bytes one
+                # value at a time.
+                if not is_regular:
                     next_split = at + _SPLIT_BYTES
                 at, missing = at + size_bytes, missing - count
             elif kind in _BULKS:
@@ -115,9 +117,9 @@ class ReplyScanner:
 
 
 def _short_strings(data: bytes, count_max: int) -> tuple[int, int, bool]:
-    """Skip the short bulk strings at the start of ``data``, at most ``count_max`` of them.
+    """Measure the run of short bulk strings at the start of ``data``, up to ``count_max`` of them.
 
-    Returns their number, their total size, and whether the split found only such strings.
+    Returns their number, their total size, and whether ``split`` found nothing but such strings.
     """
     parts = data.split(b"\r\n", min(2 * count_max, len(data)))
     count = (len(parts) - 1) // 2
@@ -141,9 +143,9 @@ def _not_resp(data: bytes) -> LinkError:
 
 
 def decode(frame: bytes, depth: int = 2) -> Any:
-    """A frame's value: None, an integer, bytes, a ReplyError, or a list down to ``depth``.
+    """Decode a reply into None, an integer, bytes, a ReplyError or a list.
 
-    Any other frame is returned as it is.
+    Other types, and lists that are nested deeper than ``depth``, are left as RESP bytes.
     """
     if frame in NULLS:
         return None

@@ -1,7 +1,7 @@
-"""``RequestScanner``: finds the requests in an application's bytes, and leaves them encoded. No I/O.
+"""``RequestScanner``: splits an application's bytes into requests, without decoding them. No I/O.
 
-Rule 1: it accepts exactly what a node accepts, and finds the same boundaries. Otherwise a batch
-would contain a different number of requests than its header says.
+Rule 1: it accepts exactly what a node accepts, and finds the same boundaries. The proxy tells the
+node in ONCE BATCH how many requests follow, so both must count alike.
 Rule 2: memory is proportional to the bytes received, not to the sizes that headers announce. Time
 is linear too, except that an incomplete line, of at most 64 KiB, is scanned again.
 """
@@ -35,7 +35,7 @@ class _MalformedError(Exception):
 
 
 def short_requests(data: bytes) -> list[Request] | None:
-    """The fast path: the requests in ``data`` if all are complete, short and in RESP."""
+    """The fast path: return the requests in ``data``, or None unless all are short and complete."""
     parts = data.split(b"\r\n")
     # An argument may contain CRLF itself, so each must have the length that its header says.
     if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:  # exactly one request
@@ -65,7 +65,7 @@ class RequestScanner:
         self.error: str | None = None
         self._begun = bytearray()  # the received part of an incomplete request, before ``_line``
         self._line = b""  # an incomplete header or inline request
-        self._missing = 0  # how many arguments of the request still lack their header
+        self._missing = 0  # how many arguments of the current request are yet to begin
         self._bulk_left_bytes = 0  # the missing bytes of the current argument, with its CRLF
 
     @property
@@ -164,7 +164,7 @@ def _parse_length(header: bytes) -> int:
 
 
 def _inline_request(line: bytes) -> list[Request]:
-    """The request in a line, if it is not blank."""
+    """Parse an inline command. Return a list with its request, or [] for a blank line."""
     if (arguments := inline_arguments(line)) is None:
         raise _MalformedError(UNBALANCED_QUOTES)
     return [(arguments[0][:_NAME_BYTES_MAX].upper(), pack(*arguments))] if arguments else []

@@ -33,14 +33,15 @@ log = logging.getLogger(__name__)
 
 SOCKET_MODE: Final = 0o660  # as at a node; the directory's group decides who may connect
 DRAIN_S: Final = 10.0
-# A stopping proxy spares a connection until it is this old, so that a client that connects for a
-# single request can log in and send it. This delays the next process, and some libraries wait only
-# 1 s.
+# A stopping proxy keeps a new connection open until it is this old, so that a client that connects
+# for a single request can log in and send it. The time is short because the next proxy process
+# cannot start meanwhile, and some libraries wait only 1 s for it.
 NEW_CLIENT_S: Final = 0.5
 _FIRST_FD: Final = 3  # the first file descriptor that systemd passes
 _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
-_LAST_REPLIES_S: Final = 0.5  # the end of DRAIN_S is for sending errors to unanswered requests
+# The last part of DRAIN_S is reserved for sending errors to the requests that are still unanswered.
+_LAST_REPLIES_S: Final = 0.5
 _DRAIN_POLL_S: Final = 0.02
 
 # The phases of a stop must come in this order: pipelines end, undelivered elements are requeued,
@@ -106,7 +107,9 @@ class Proxy:
     def _admit(self, transport: asyncio.Transport) -> None:
         shared = self.shared
         sock = transport.get_extra_info("socket")
-        if has_timed_out(sock):  # the client may have resent these writes on another connection
+        # The client timed out and closed while it waited to be accepted. Drop its requests, because
+        # it may have sent them again on another connection.
+        if has_timed_out(sock):
             log.warning("dropped the requests of a client that timed out before it was accepted")
             shared.listen_queues.on_timed_out(now_s(), gone_s=seconds_since_close(sock))
             transport.abort()
@@ -135,8 +138,9 @@ class Proxy:
         self.shared.exit_s = now_s() + DRAIN_S
         until_s = self.shared.exit_s - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
-        # Keep accepting while the slow clients finish, but only if a node serves. Otherwise the new
-        # clients would be slow too.
+        # systemd keeps the listening socket for the next process, but new clients would wait until
+        # this one has exited. So keep serving them while the slow clients finish. Skip that if no
+        # node serves, because the new clients would then be slow too.
         if self._has_successor and self.shared.is_ready:
             await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
         await self._stop_accepting()
@@ -157,16 +161,17 @@ class Proxy:
             client.close_at_exit()
 
     def hand_out_elements(self) -> None:
-        """Before an immediate exit, deliver the popped elements whose ONCE ACK is unanswered.
+        """Before an immediate exit, give the clients the popped elements that are still held back.
 
-        The cluster may have applied the ACK, and then this process has the only copy.
+        The proxy has confirmed their receipt with ONCE ACK, but has no answer yet. If the cluster
+        has applied the ACK, this process has the only copy.
         """
         for client in [*self.clients]:
             if client.upstream.session.is_acknowledging:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
 
     async def _stop_slow_clients(self, until_s: float) -> None:
-        """Stop the clients that are slow already, and serve all others meanwhile."""
+        """Close the clients that will take long to finish, while still serving all others."""
         slow = [each for each in self.clients if each.is_slow_to_stop]
         while now_s() < until_s and (slow := [each for each in slow if each in self.clients]):
             for client in slow:
@@ -174,7 +179,7 @@ class Proxy:
             await asyncio.sleep(_DRAIN_POLL_S)
 
     async def _stop_clients(self, timeout_s: float) -> bool:
-        """Close each client when it has its replies. Returns whether all is done in time."""
+        """Close each client once it has its replies. Return whether all finished in time."""
         until_s = now_s() + timeout_s
         while (self.clients or self.shared.cleanups) and now_s() < until_s:
             for client, accepted_s in [*self.clients.items()]:
@@ -184,7 +189,7 @@ class Proxy:
         return not (self.clients or self.shared.cleanups)
 
     async def _stop_accepting(self) -> None:
-        """Close the listeners, once each connection that they have accepted is a client."""
+        """Close the listeners, without dropping a connection that was just accepted."""
         for server in self._servers:
             for sock in server.sockets:
                 asyncio.get_running_loop().remove_reader(sock.fileno())
@@ -196,7 +201,7 @@ class Proxy:
         self.close_listeners()
 
     def close_listeners(self) -> None:
-        """Stop accepting, and remove its own socket file unless another process has replaced it."""
+        """Stop accepting, and remove our socket file unless another process has replaced it."""
         self.is_stopping = True
         if self._socket_file is not None:
             (path, status), self._socket_file = self._socket_file, None
@@ -241,7 +246,10 @@ def _check_is_unused(path: Path) -> None:
 
 
 def _raise_file_limit() -> int:
-    """Raise the limit of open files as far as allowed, and return it. Each client needs two."""
+    """Raise the limit of open files as far as allowed, and return it.
+
+    Each client needs two files: its own socket, and one to a node.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
     while soft != resource.RLIM_INFINITY and wanted > soft:
@@ -256,7 +264,8 @@ def inherited_sockets() -> list[socket.socket]:
     """The listening sockets that systemd holds for this process. Raises ListenError."""
     count = os.environ.get("LISTEN_FDS", "")
     if os.environ.get("LISTEN_PID") != str(os.getpid()) or not count.isdecimal():
-        return []  # the variables may be meant for a parent process
+        # The variables are unset, or were inherited from a parent process that they were meant for.
+        return []
     sockets = []
     for fd in range(_FIRST_FD, _FIRST_FD + int(count)):
         try:

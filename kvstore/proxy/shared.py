@@ -44,7 +44,7 @@ class Counters:
 
 
 class NamedUpstream(Protocol):
-    """The part of ``Upstream`` that is needed when another client refers to its client id."""
+    """The interface of ``Upstream`` for commands that name a client by id, such as CLIENT KILL."""
 
     @property
     def client_id(self) -> bytes: ...
@@ -60,18 +60,20 @@ class Shared:
     options: FailoverOptions
     connector: Connector
     counters: Counters = field(default_factory=Counters)
-    is_ready: bool | None = None  # whether a node serves, once the ``Monitor`` has asked
+    is_ready: bool | None = None  # whether any node serves; None until the first check
     exit_s: float = math.inf  # after SIGTERM, the time by which the process exits
     node: KnownNode | None = None  # the node that most recently accepted a connection
     last_failure: LinkError | None = None  # why ``node`` has failed, for the log
     request_bytes_max: int = REQUEST_BYTES_MAX  # as last reported by a node
-    dead_host_s: int = DEAD_HOST_S  # how long a client's host may be silent, as a node has said
+    # A client counts as gone when its host has not answered for this long. Nodes report the value.
+    dead_host_s: int = DEAD_HOST_S
     input_bytes: int = 0  # the unparsed input of all clients
     pool: Pool | None = None  # with --pool
     watched: WatchList = field(default_factory=WatchList)
-    # The sessions of all upstreams that are connected and ready.
+    # The sessions of all clients that are connected to a node. The dict is used as an ordered set.
     ready_sessions: dict[Session, None] = field(default_factory=dict)
-    # The upstreams of the clients that have sent CLIENT ID, keyed by the id that they were given.
+    # Maps each id that CLIENT ID has returned to that client's ``Upstream``. A failover changes the
+    # real id, so commands such as CLIENT KILL ID are translated with this.
     client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
     servers: list[asyncio.Server] = field(default_factory=list)  # the listeners for applications
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
@@ -87,7 +89,9 @@ class Shared:
     def _listening_sockets(self) -> Iterator[socket.socket]:
         for server in self.servers:
             for each in server.sockets:
-                with each.dup() as sock:  # asyncio's wrapper has no ``listen``
+                # Duplicate the socket, because asyncio's wrapper around it has no ``listen``
+                # method.
+                with each.dup() as sock:
                     yield sock
 
     def borrowed_login(self) -> list[bytes]:
@@ -103,14 +107,15 @@ class Shared:
         return task
 
     def start_cleanup(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a task for a client that has left. SIGTERM waits for it."""
+        """Run a task that cleans up after a disconnected client. A stopping proxy waits for it."""
         task = self.start(coroutine)
         self.cleanups.add(task)
         task.add_done_callback(self.cleanups.discard)
 
     def log_close(self, session: Session, reason: str) -> None:
         """Log that the proxy closes an application's connection. ``reason`` is a fixed text."""
-        text = f"closed a client: {reason} client=%.80r"  # each reason has its own rate limit
+        # Put the reason into the format string, because the log's rate limit is per format string.
+        text = f"closed a client: {reason} client=%.80r"
         log.warning(text, session.state.label or "unnamed")
 
     def on_gave_up(self, error: Exception, *, unknown_count: int, failed_count: int) -> None:
@@ -123,11 +128,13 @@ class Shared:
             self.last_failure = failure
 
     def on_connected(self, node: KnownNode) -> None:
-        """Log one line for each move, however many connections take part in it."""
+        """Note a new connection to ``node``, and log once if the proxy has changed nodes."""
         if self.node is None or (self.node in self.cluster.balancers and node is not self.node):
             log.info("using node=%s", node)
         elif node is not self.cluster.node_in_use:
-            return  # the node has failed since, or only this one connection uses it
+            # This is not the node that new connections use: it has failed since, or only this
+            # connection has chosen it.
+            return
         elif node is not self.node:
             self.counters.moves += 1
             reason = self.last_failure or "it is no member now"
@@ -136,7 +143,7 @@ class Shared:
 
 
 class TaskProber:
-    """The failure detector's I/O in the proxy."""
+    """Gives the failure detector its connections and tasks, on the proxy's event loop."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared

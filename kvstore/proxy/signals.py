@@ -1,4 +1,7 @@
-"""The signals that must not end the proxy. This module loads nothing slow: see ``__main__.py``."""
+"""The signals that must not end the proxy.
+
+They have their own module so that ``__main__.py`` can block them before the slow imports.
+"""
 
 import signal
 

@@ -29,9 +29,10 @@ _REFUSALS: Final = {
     },
 }
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
-# The most streams in one XREAD whose ``$`` is replaced by an id. Each costs a round trip.
+# The proxy replaces each ``$`` in a blocking XREAD by the stream's last id, so that a failover
+# skips no entry. Each costs a round trip, so an XREAD with more of them than this is left as it is.
 STREAMS_MAX: Final = 16
-# How many further replies each mode of CLIENT REPLY drops.
+# For each mode of CLIENT REPLY, how many of the following replies are suppressed.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
 # The subcommands of CLIENT that take a client id, each with the keyword that precedes the id.
@@ -49,7 +50,7 @@ def is_special(request: Request) -> bool:
 
 
 class SpecialRequests:
-    """The special requests of one application's connection."""
+    """Handles the requests that the proxy answers or rewrites, such as QUIT and CLIENT REPLY."""
 
     __slots__ = ("_known_ids", "_replies_to_drop", "_shared", "_upstream", "is_exclusive")
 
@@ -68,13 +69,16 @@ class SpecialRequests:
         name, relay = request[0], self._upstream.relay
         relay.drops_replies = bool(self._replies_to_drop)
         self._replies_to_drop = max(self._replies_to_drop - 1, 0)
-        # The next request must come through here too if this one is special, since it may change
-        # the reply mode, or if this is the request whose reply CLIENT REPLY SKIP drops.
+        # Route the next request through this method too, in two cases. A special request may be a
+        # CLIENT REPLY, which affects the next reply. And after the one reply that CLIENT REPLY SKIP
+        # suppresses, ``drops_replies`` has to be turned off again.
         self.is_exclusive = is_special(request) or (
             relay.drops_replies and not self._replies_to_drop
         )
         is_queued = bool(self._upstream.session.state.transaction)
-        if name in _REFUSALS and is_queued:  # inside MULTI, the refusal must make EXEC fail too
+        # A command that is refused inside MULTI must make EXEC fail. So send the node a malformed
+        # request, and replace its error by ours.
+        if name in _REFUSALS and is_queued:
             self._send(ABORTS_TRANSACTION, lambda _: self._unless_dropped(_REFUSALS[name]))
         elif name in _REFUSALS or name == b"QUIT":
             return self._unless_dropped(_REFUSALS.get(name, OK))
@@ -111,8 +115,9 @@ class SpecialRequests:
         arguments = unpack(request[1])
         match [argument.upper() for argument in arguments[1:]]:
             case [b"REPLY", mode] if mode in _REPLY_MODES:
-                # The session needs every reply, so the proxy drops them itself. It sends CLIENT
-                # REPLY ON instead, so that the node still checks the permission.
+                # The proxy needs every reply from the node to know which requests have completed,
+                # so it suppresses replies itself. It sends CLIENT REPLY ON in place of any mode, so
+                # that the node still checks the user's permission.
                 self._send(_REPLY_ON, lambda reply: self._on_reply_mode(mode, reply))
             case [b"ID"]:
                 self._send(request, self._on_id)
@@ -154,7 +159,7 @@ class SpecialRequests:
 
 
 def new_entry_streams(request: Request) -> list[tuple[bytes, int]]:
-    """The streams whose ``$`` is to be replaced, each with the index of that argument."""
+    """Return the streams that a blocking XREAD reads from ``$``, with each ``$``'s position."""
     if request[0] != b"XREAD" or b"\n$\r" not in request[1] or not may_block(request):
         return []
     arguments = unpack(request[1])
@@ -168,7 +173,10 @@ def new_entry_streams(request: Request) -> list[tuple[bytes, int]]:
 def send_from_last_ids(
     request: Request, send: Callable[[Request, ReplyEditor | None], None]
 ) -> None:
-    """Ask for each stream's last entry, and then send the XREAD. Only its reply is passed on."""
+    """Send a blocking XREAD, with each ``$`` replaced by the id of the stream's last entry.
+
+    The ids are fetched with XREVRANGE first. The application does not see those replies.
+    """
     arguments, streams = unpack(request[1]), new_entry_streams(request)
 
     def send_next() -> None:

@@ -1,7 +1,8 @@
-"""``Subscriptions``: tells a connection's messages from its replies. No I/O.
+"""``Subscriptions``: tells the pushed messages on a connection from its replies. No I/O.
 
-A subscribing request is answered by one push for each channel, and RESP2 does not mark pushes. The
-proxy still has to match replies to requests, because the same connection may also send writes.
+This is hard because SUBSCRIBE gets one confirmation for each channel, and in RESP2 a message looks
+like any array reply. The proxy still has to match replies to requests, because the same connection
+may also send writes.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 from kvstore.failover.commands import Request, unpack
 from kvstore.proxy.reply_scanner import ERROR, PUSH
 
-# The first item of an array or a push.
+# Captures the first item of an array or a push, such as "message" or "subscribe".
 _KIND: Final = re.compile(rb"[*>]\d+\r\n\$\d\d?\r\n([a-z]+)\r\n")
 _MONITORED: Final = re.compile(rb"\+\d+\.\d{6} \[")
 _MESSAGES: Final = (b"message", b"pmessage", b"smessage")
@@ -20,14 +21,14 @@ _CHANNELS, _PATTERNS, _SHARD_CHANNELS = b"", b"p", b"s"  # the prefixes of (P|S)
 
 
 class Subscriptions:
-    """A connection's subscriptions. A subscribing request must be the only one in flight."""
+    """A connection's subscriptions. SUBSCRIBE and the like must be sent one at a time."""
 
     def __init__(self) -> None:
         self._counts = dict.fromkeys((_CHANNELS, _PATTERNS, _SHARD_CHANNELS), 0)
         self.is_monitor = self._follows = False
-        self.is_resp2 = False  # as of the last confirmation
+        self.is_resp2 = False  # whether the last confirmation of a subscription came in RESP2
         self._command = b""  # the subscribing command in flight, in lower case
-        self._missing = 0  # how many of its confirmations are still due
+        self._missing = 0  # how many confirmations of that command are still due
 
     @property
     def is_subscribed(self) -> bool:
@@ -71,7 +72,7 @@ class Subscriptions:
         return bool(kind) and kind == self._command
 
     def ends_reply(self, frame: bytes) -> bool:
-        """Take the next frame. Returns whether it completes the first request in flight."""
+        """Process the node's next frame. Return whether it completes the oldest request's reply."""
         if self.is_message(frame):
             return False
         command = self._command

@@ -11,8 +11,8 @@ class UpstreamState(IntEnum):
     """The state of an upstream, which says whether it has a socket and a connecting task."""
 
     DISCONNECTED = auto()  # no socket or task; a request or the watchdog makes it connect
-    CONNECTING = auto()  # a task searches for a node, and reads the node's frames
-    READY = auto()  # no task; frames go to the application
+    CONNECTING = auto()  # a task is connecting or sending internal requests, and reads the replies
+    READY = auto()  # connected; the node's replies go to the application
     BROKEN = auto()  # the connection has failed; nothing is sent until the reason is known
     CLOSED = auto()  # the application's connection has ended
 
@@ -25,7 +25,7 @@ TRANSITIONS: Final[Mapping[str, Mapping[UpstreamState, UpstreamState]]] = {
     # The proxy has to send requests of its own on the open socket, for example after the
     # application's login.
     "prepare": {READY: CONNECTING},
-    "borrow": {DISCONNECTED: READY},  # from the pool
+    "borrow": {DISCONNECTED: READY},  # it takes over an open connection from the pool
     "connected": {CONNECTING: READY},
     "break": {READY: BROKEN},
     "disconnect": dict.fromkeys((DISCONNECTED, CONNECTING, READY, BROKEN), DISCONNECTED),

@@ -1,9 +1,9 @@
-"""``WatchList``: the connections that the watchdog has to visit, so that idle ones cost nothing (G21).
+"""``WatchList``: the connections that the watchdog, the proxy's periodic timer, has to check.
 
-A connection puts itself on the list whenever something happens to it. The watchdog then checks it
-at each tick, until it no longer waits for anything. From then on it *rests*: it is filed under its
-node, and is not checked. If the detector finds that this node has failed, its resting connections
-join the queue of connections that have to move.
+Idle connections are left out, so that they cost nothing (G21). A connection puts itself on the list
+whenever something happens to it. The watchdog then checks it at each tick, until it no longer waits
+for anything. From then on it *rests*: it is only recorded under its node. If that node fails, its
+resting connections are queued to reconnect.
 
 Rule: any code that gives a connection a deadline must put it on the list. This module does no I/O.
 """
@@ -17,7 +17,7 @@ from kvstore.failover.nodes import KnownNode
 
 
 class WatchedUpstream(Protocol):
-    """What the watchdog uses of an ``Upstream``, whose module imports this one."""
+    """The interface of ``Upstream`` that the watchdog uses. It avoids a circular import."""
 
     read_ahead_bytes: int
 
@@ -40,7 +40,7 @@ class WatchedUpstream(Protocol):
 
 
 class WatchedClient(Protocol):
-    """What the watchdog uses of a ``ProxyClient``."""
+    """The interface of ``ProxyClient`` that the watchdog uses."""
 
     @property
     def needs_checks(self) -> bool: ...
@@ -51,12 +51,14 @@ class WatchedClient(Protocol):
 class _Resting(NamedTuple):
     """The idle connections to one node."""
 
-    epoch: object  # the node's epoch, which changes when it is suspected or has failed
+    # The node's ``epoch`` when this entry was created. If the node has another one now, it has
+    # failed or is suspected to have, and these connections must reconnect.
+    epoch: object
     upstreams: dict[WatchedUpstream, None]
 
 
 class WatchList:
-    """The clients and upstreams that need checks or have to move. The dicts are ordered sets."""
+    """The connections that need periodic checks or must reconnect. The dicts are ordered sets."""
 
     def __init__(self) -> None:
         self.clients: dict[WatchedClient, None] = {}
@@ -72,7 +74,7 @@ class WatchList:
             resting.upstreams.pop(upstream, None)
 
     def update(self) -> None:
-        """Queue the idle connections of failed nodes for a move, and unlist the newly idle ones."""
+        """Stop checking connections that are idle now, and queue those that must reconnect."""
         for node, resting in [*self._resting.items()]:
             if node.epoch is not resting.epoch:
                 self.to_move.update(self._resting.pop(node).upstreams)

@@ -1,7 +1,8 @@
-"""``Watchdog``: the one timer of all connections. A timer for each request would cost more than the request.
+"""``Watchdog``: one periodic timer that checks all connections of the proxy.
 
-It has the silent connections ask the failure detector, and carries out the detector's verdicts.
-It visits only the connections that ``watch_list.py`` names.
+A timer for each request would cost more than the request. The watchdog has a node probed when a
+reply is overdue, and makes connections leave a node that has failed. It visits only the connections
+that ``watch_list.py`` names.
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ from kvstore.failover.clock import now_s
 from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
-IDLE_MOVES_MAX: Final = 16  # how many idle connections may move at once
-# While this many tasks are running already, only one idle connection moves per tick. More would
-# delay the connections that have a request.
+IDLE_MOVES_MAX: Final = 16  # how many idle connections may reconnect at the same time
+# If this many tasks are running, most of them to reconnect, only one idle connection reconnects per
+# tick. More would delay the connections that have a request.
 BUSY_MOVES_MAX: Final = 4
-EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024  # the read-ahead budget of all slow subscribers
+# The most bytes of messages that the proxy buffers for all slow subscribers while their node stops.
+EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024
 _TICKS_PER_SILENCE: Final = 5
 
 
 class Watchdog:
-    """Checks the connections periodically, and at once after a verdict."""
+    """Checks the connections periodically, and at once when a node is found to have failed."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared, self._watched = shared, shared.watched
@@ -48,7 +50,8 @@ class Watchdog:
         shared.listen_queues.cron(time_s)
         self._read_ahead()
         upstreams = [*self._watched.upstreams]
-        if has_verdict:  # the request that has waited longest reconnects first
+        # A node has failed. Let the request that has waited longest reconnect first.
+        if has_verdict:
             upstreams.sort(key=lambda each: each.silent_s(time_s), reverse=True)
         for upstream in upstreams:
             upstream.check(time_s)
@@ -67,7 +70,11 @@ class Watchdog:
             upstream.move_if_idle()
 
     def _read_ahead(self) -> None:
-        """While a node stops, read ahead for slow subscribers, to get their tickets in time."""
+        """While a node is stopping, buffer the messages of slow subscribers in the proxy.
+
+        After its last message, the node sends each subscriber a ticket with which it can continue
+        on another node. The proxy must read that far before the node exits.
+        """
         was_due = self._is_reading_ahead
         self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)
         if was_due or self._is_reading_ahead:

@@ -1,18 +1,18 @@
-"""``WriteBarrier``: holds back reads and writes until the writes of the clients that have left are settled.
+"""``WriteBarrier``: holds requests back while a disconnected client's write is still pending.
 
 A library that times out closes its connection, and goes on with another. Its old write must not
 take effect after its later requests. A *leaver* is a client that has closed its side before a write
-was answered. A write is *settled* when it is answered, or fenced so that no node will ever execute
-it. A *writer* is any client that reads or writes keys. Reads wait too, because they may be checking
-whether the leaver's write has happened.
+was answered. Other requests wait until that write is answered, or *fenced*: after ONCE FENCE, no
+node will ever execute it. A *writer* is any client that reads or writes keys. Reads wait too,
+because they may be checking whether the leaver's write has happened.
 
 Rule 1: a leaver may only have half-closed its connection, so its writes are still executed. It is
 dropped only if it gets no reply for --silence-timeout while another writer waits.
 Rule 2: leavers write one after the other, in the order in which they left. If more than
 ORDERED_LEAVERS_MAX pile up, they write concurrently, because their queue would hold up all writers.
 Rule 3: any other writer waits only for the clients that left before it, so it cannot starve.
-Rule 4: one writer sends the fence on behalf of all. Otherwise a thousand writers would each fence a
-thousand batches.
+Rule 4: one writer sends ONCE FENCE on behalf of all. Otherwise a thousand writers would each fence
+the writes of a thousand leavers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _CHECK_S: Final = 0.05
 
 
 class Writer(Protocol):
-    """What the barrier uses of an ``OrderedWriter``."""
+    """The interface of ``OrderedWriter`` that ``WriteBarrier`` uses."""
 
     held_s: float | None
 
@@ -43,17 +43,21 @@ class Writer(Protocol):
 
 
 class WriteBarrier:
-    """The leavers, and the writers that wait for them."""
+    """Tracks the clients that disconnected with a write unanswered, and those waiting for them."""
 
     def __init__(
         self, cluster: KnownCluster, start: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         self._cluster, self._start = cluster, start
-        self._leavers: dict[Writer, None] = {}  # an ordered set, in order of arrival
-        self._waiting: dict[Writer, None] = {}  # the held writers that are not leavers, in order
+        # The clients that have disconnected with a write unanswered, in the order in which they
+        # left.
+        self._leavers: dict[Writer, None] = {}
+        # The connected clients whose requests are held back, in the order in which they began to
+        # wait.
+        self._waiting: dict[Writer, None] = {}
         self._is_running = self._is_pass_due = False
         self._has_changed = asyncio.Event()
-        # The function that sends a fence. It is set while a ``fence_soon`` is pending.
+        # The function that sends ONCE FENCE. It is set while a ``fence_soon`` is pending.
         self._fence: Callable[[], Awaitable[None]] | None = None
 
     @property
@@ -61,7 +65,10 @@ class WriteBarrier:
         return bool(self._leavers or self._cluster.abandoned)
 
     def hold(self, writer: Writer) -> bool:
-        """Whether the writer has to wait. If so, its ``pass_barrier`` is called later."""
+        """Return whether this client must wait for the write of a client that has disconnected.
+
+        If so, its ``pass_barrier`` is called when it may send.
+        """
         if writer in self._leavers:
             return not self._may_write(writer)
         self._waiting[writer] = None
@@ -71,18 +78,18 @@ class WriteBarrier:
         return True
 
     def notify(self) -> None:
-        """Wake the barrier's task, because a writer has completed its fence or has gone."""
+        """Wake the task that releases waiting clients, because their wait may be over."""
         self._has_changed.set()
 
     def remove(self, writer: Writer) -> None:
-        """Forget a writer that is closed."""
+        """Forget a client whose connection is closed."""
         self._waiting.pop(writer, None)
         self.remove_leaver(writer)
 
     # ---- Leavers ----
 
     def add_leaver(self, writer: Writer) -> None:
-        """Make later writes wait until this writer is removed."""
+        """Make later requests wait for this client, which has left with a write unanswered."""
         self._waiting.pop(writer, None)
         self._leavers[writer] = None
         self._pass_leavers_soon()
@@ -96,7 +103,10 @@ class WriteBarrier:
                 self.hold(writer)
 
     def end_first_leaver_if_silent(self) -> None:
-        """Drop the oldest leaver if its node is silent, because another writer is waiting."""
+        """Close the disconnected client that left first, if its node is not answering its write.
+
+        Call this only while another client is waiting for that write.
+        """
         if self._leavers:
             next(iter(self._leavers)).end_if_silent()
 
@@ -104,10 +114,10 @@ class WriteBarrier:
         return leaver is next(iter(self._leavers)) or len(self._leavers) > ORDERED_LEAVERS_MAX
 
     def _pass_leavers_soon(self) -> None:
-        """Schedule ``_pass_leavers`` for the next iteration of the loop.
+        """Let the next disconnected client send its writes, in the next loop iteration.
 
-        It must not run now, because a client that is being closed has yet to record its batch as
-        abandoned.
+        It must not send now. The previous client may be in the middle of closing, and has yet to
+        record its unanswered write as one that must be cancelled first.
         """
         if not self._is_pass_due:
             self._is_pass_due = True
@@ -122,9 +132,10 @@ class WriteBarrier:
     # ---- Fences ----
 
     def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
-        """Call ``fence`` shortly, unless a writer sends a fence first.
+        """Call ``fence`` shortly, to keep the writes of closed connections from executing late.
 
-        The proxy cannot rely on a later writer, because the application's next write may go through
+        The call is skipped if another client's request has sent ONCE FENCE by then. The proxy
+        cannot just wait for such a request, because the application's next write may go through
         another proxy.
         """
         if self._fence is None:
@@ -134,7 +145,8 @@ class WriteBarrier:
     async def _fence_for_others(self) -> None:
         fence = None
         try:
-            while fence is not self._fence:  # repeat if another write was abandoned meanwhile
+            # Repeat if another client has closed with an unanswered write meanwhile.
+            while fence is not self._fence:
                 await asyncio.sleep(_CHECK_S)
                 if (fence := self._fence) is not None and self._cluster.abandoned:
                     await fence()
@@ -151,7 +163,10 @@ class WriteBarrier:
             self._is_running = False
 
     async def _run_round(self, writers: deque[Writer]) -> None:
-        """Wait until the writes of the current leavers are settled, then let ``writers`` pass."""
+        """Let ``writers`` send, once the clients that have disconnected so far can no longer write.
+
+        Each of their writes has then been answered, or cancelled by ONCE FENCE.
+        """
         leavers = {*self._leavers}
         while leavers := leavers & self._leavers.keys():
             for leaver in leavers:
@@ -160,8 +175,8 @@ class WriteBarrier:
                 await self._await_change()
         due = {*self._cluster.abandoned}
         while writers:
-            # The newest writer sends the fence, because its client is the least likely to time out
-            # meanwhile.
+            # If ONCE FENCE is needed, one client sends it for all. Choose the one that has waited
+            # least, because it is the least likely to time out meanwhile.
             writer = writers.pop() if due else writers.popleft()
             if writer in self._waiting:
                 del self._waiting[writer]
