@@ -7,8 +7,8 @@
 drives it, through the sockets of ``client.py`` or the streams of ``asyncio.py``. ``retry.py``,
 ``interruptions.py`` and ``pops.py`` clean up after a call that has raised an exception.
 
-A *protected* connection is one of this package's, with failover and exactly-once writes. A *plain*
-server is one without sessions, such as Redis itself.
+A *plain* server is one without the ONCE commands that make retries safe, such as Redis itself. With
+such a server, the client behaves like redis-py.
 """
 
 from __future__ import annotations

@@ -58,10 +58,11 @@ _require_tested_release(kombu)
 
 
 def _apply_urls(client: Any) -> None:
-    """Turn the URLs of a kombu connection into its first node, TLS settings and transport options.
+    """Convert a kombu connection's URLs into a first node, TLS settings and a ``nodes`` option.
 
-    Left alone, kombu would decide on TLS by the transport's name, and would switch to its own
-    transport when it fails over to the next URL of a list.
+    kombu must not interpret the URLs itself. It would decide on TLS by the transport's name and not
+    by the scheme. And on failing over to the next URL of a list, it would switch back to its own
+    transport.
     """
     is_tls = False
     if client.alt or "://" in (client.hostname or ""):
@@ -79,7 +80,8 @@ def _apply_urls(client: Any) -> None:
         client._init_params(**{**client._initial_params, "hostname": None, **given})
         client.transport_options = {**client.transport_options, **options}
         client.alt, client.cycle = [], None
-    if is_tls or client.ssl:  # kombu enables TLS only for a non-empty dict
+    # kombu enables TLS only if ``ssl`` is a non-empty dict, so turn True into one.
+    if is_tls or client.ssl:
         client.ssl = {**_VERIFY, **(client.ssl if isinstance(client.ssl, dict) else {})}
 
 
@@ -132,19 +134,21 @@ class _Channel(redis_transport.Channel):
         return PolledConnection
 
     def _subscribe(self) -> None:
-        # This callback subscribes again after a failover. PubSub registers it only on a connection
-        # that it takes from the pool itself, but kombu hands it one.
+        # Register the callback that subscribes again after a failover. redis-py's PubSub does that
+        # only for a connection that it takes from the pool itself, but kombu hands it a connection.
         self.subclient.connection.register_connect_callback(self.subclient.on_connect)
         super()._subscribe()
 
     def _brpop_start(self, *args: Any, **options: Any) -> None:
-        if self.client.connection.awaits_reply:  # a failover has moved the BRPOP to a new socket
+        # A BRPOP is still in flight, because a failover has resent it on a new socket. Poll for its
+        # reply, and do not send another.
+        if self.client.connection.awaits_reply:
             self._in_poll = self.client.connection
         else:
             super()._brpop_start(*args, **options)
 
     def check_connections(self) -> bool:
-        """Check for a silent node and read buffered replies. Return whether a message arrived."""
+        """Poll the connections, which detects a frozen node. Return whether a message arrived."""
         if not self.qos.can_consume():
             return False
         is_delivered = bool(self._in_listen and self._in_listen.can_read(0) and self._receive())
@@ -179,11 +183,15 @@ class _Poller(redis_transport.MultiChannelPoller):
     def get(self, callback: Any, timeout: float | None = None) -> None:
         if not self.check_connections():
             wait_s = _CHECK_INTERVAL_S if timeout is None else min(timeout, _CHECK_INTERVAL_S)
-            super().get(callback, wait_s)  # raises Empty, and kombu calls again
+            # This raises Empty after ``wait_s``, and kombu then calls again.
+            super().get(callback, wait_s)
 
 
 class Transport(redis_transport.Transport):
-    """The class for ``broker_transport``. Options come from the URL and ``broker_transport_options``."""
+    """The class for ``broker_transport``.
+
+    Options come from the URL and from ``broker_transport_options``.
+    """
 
     Channel = _Channel
     can_parse_url = True
@@ -195,7 +203,7 @@ class Transport(redis_transport.Transport):
         self.cycle = _Poller()
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """The first node's URL, with a scheme that other tools know."""
+        """Return the first node's URL with a standard scheme, for tools such as Flower."""
         client = self.client
         url: str = as_url(
             "rediss" if client.ssl else "redis",
@@ -263,7 +271,7 @@ class Backend(redis_backend.RedisBackend):
 
 
 class Celery(celery.Celery):
-    """A ``celery.Celery`` that uses ``kvstore.redis`` for each ``redis://`` and ``rediss://`` URL."""
+    """A ``celery.Celery`` that uses ``kvstore.redis`` for ``redis://`` and ``rediss://`` URLs."""
 
     def _connection(self, url: Any, *args: Any, **options: Any) -> Any:
         first = url if isinstance(url, str) or not url else url[0]

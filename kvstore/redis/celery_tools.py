@@ -25,7 +25,10 @@ _MASK: Final = "*" * 8  # as in Celery's reports
 
 
 def own_options(*sources: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the ``kvstore.redis`` options of the sources. Later ones win, but ``nodes`` add up."""
+    """Merge the ``kvstore.redis`` options in these mappings.
+
+    A later value overrides an earlier one, except that the lists of ``nodes`` are joined.
+    """
     options = {name: each[name] for each in sources for name in OWN_OPTIONS if name in each}
     given = [each.get("nodes") or () for each in reversed(sources)]
     nodes = [text for each in given for text in ([each] if isinstance(each, str) else each)]
@@ -51,7 +54,8 @@ def hook_reports() -> None:
 
     celery_utils.filter_hidden_settings = filter_hidden_settings
     _hook_sanitize_url(kombu_url, "**")
-    if hasattr(celery_utils, "sanitize_url"):  # older releases use kombu's
+    # Newer releases of Celery have their own ``sanitize_url``. Older ones use kombu's.
+    if hasattr(celery_utils, "sanitize_url"):
         _hook_sanitize_url(celery_utils, _MASK)
 
 
@@ -68,7 +72,7 @@ def _hook_sanitize_url(module: Any, default_mask: str) -> None:
 
 
 class BrokerUrl(str):
-    """The URL of the broker's first node, with a connection through which Flower reaches all."""
+    """The URL of the broker's first node. It carries a connection with failover for Flower."""
 
     connection: Any  # a kombu connection
 
@@ -163,7 +167,9 @@ def _redbeat_client(redbeat: Any, conf: Any, url: str, broker: Any) -> Any:
     given = dict(conf.redbeat_redis_options)
     retry_period_s = given.pop("retry_period", None)
     if not conf.is_key_in_conf("redbeat_redis_options"):
-        given = {}  # RedBeat fell back to the transport's options, which a client cannot use
+        # Without options of its own, RedBeat falls back to ``broker_transport_options``. Drop
+        # those, because they are not valid arguments for a Redis client.
+        given = {}
     options = {**given, "decode_responses": True}
     tls = (broker and broker.ssl) or {}
     if broker is not None:

@@ -1,4 +1,4 @@
-"""The blocking client: ``connection.py`` on redis-py's sockets, and the pools and client around it."""
+"""The blocking (not asyncio) connection, pools and client of ``kvstore.redis``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvstore.redis.tls import SharingConnection
 
 def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
     """Wait until bytes have arrived, or the socket has failed."""
-    if not hasattr(select, "poll"):  # Windows and eventlet
+    if not hasattr(select, "poll"):  # Windows and eventlet have no ``poll``
         return bool(select.select([sock], [], [], timeout_s)[0])
     poller = select.poll()
     poller.register(sock, select.POLLIN)
@@ -86,7 +86,8 @@ class Connection(RedisPyConnection, redis.Connection):
             is_sent = self._send_now(requests)
         except redis.DataError:
             raise
-        except BaseException:  # after an interrupt, half a request may be on the wire
+        # An exception such as KeyboardInterrupt may have left a request half sent.
+        except BaseException:
             self.disconnect()
             raise
         if not is_sent:
@@ -121,7 +122,8 @@ class Connection(RedisPyConnection, redis.Connection):
             return super().read_response(disable_decoding, **options)
         closes = options.pop("disconnect_on_error", True)
         timeout_s = options.pop("timeout", PENDING)
-        if not isinstance(timeout_s, int | float | None):  # absent, or redis-py's sentinel
+        # The caller has given no timeout, or has passed redis-py's marker for the default.
+        if not isinstance(timeout_s, int | float | None):
             timeout_s = self._reply_timeout_s
         read = partial(self._io_read, disable_decoding=disable_decoding, **options)
         deadline = Deadline.after(timeout_s, is_poll=not closes)
@@ -261,7 +263,10 @@ class _Pipeline(redis.client.Pipeline):
 
 
 class Redis(redis.Redis):
-    """A ``redis.Redis`` with failover and exactly-once writes, however it is created."""
+    """A ``redis.Redis`` with failover and exactly-once writes.
+
+    Every way of creating it gives both: the constructor, ``from_url``, or a connection pool.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         arguments = _CLASSES.client_options(args, dict(options))
@@ -269,7 +274,8 @@ class Redis(redis.Redis):
         given = (*args, options.get("connection_pool"))
         self.auto_close_connection_pool = not any(each is self.connection_pool for each in given)
         if self.auto_close_connection_pool:
-            self.connection_pool.__class__ = ConnectionPool  # redis-py created a plain pool
+            # The pool was created by redis-py, so give it this package's class.
+            self.connection_pool.__class__ = ConnectionPool
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         if command_name(args[0]) not in BLOCKING_POPS:

@@ -8,9 +8,10 @@ Rule 1: redis-py must never send a write again, because its ``retry`` would make
 which the cluster cannot recognize as a duplicate.
 Rule 2: an error closes the connection, and says whether a write may have taken effect.
 Rule 3: redis-py's own methods run unchanged during its handshake, and with a *plain* server, which
-is one without sessions, such as Redis.
-Rule 4: a signal handler can raise an exception at any line. The connection is not repaired after
-that, but closed: here, or else by ``retry.py`` or the pool. The application gets its own exception.
+is one without the ONCE commands, such as Redis.
+Rule 4: a signal handler can raise an exception at any line. The connection's state is then
+uncertain, so it is closed, by this class, ``retry.py`` or the pool. The exception reaches the
+application unchanged.
 """
 
 from __future__ import annotations
@@ -72,9 +73,13 @@ from kvstore.redis.requests import PackedRequests, command_name
 log = logging.getLogger(__name__)
 
 _CONNECT_POLL_S: Final = 0.01
-_ABANDONED_S_MIN: Final = 0.02  # a shorter interrupted wait is normal even for a healthy node
-_BUSY_FACTOR: Final = 4  # multiplies the handshake's timeout at a node that is busy
-# A first handshake may take this many of the detector's timeouts: the usual two, and one for TLS.
+# If the application interrupts a wait for a reply, the node is probed only if the wait has lasted
+# this long. A shorter one is normal for a healthy node.
+_ABANDONED_S_MIN: Final = 0.02
+# The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
+_BUSY_FACTOR: Final = 4
+# The first connection attempt gets this multiple of the node's adaptive timeout. The failure
+# detector gives a silent node twice that timeout, and the third is for TLS.
 _HANDSHAKE_FACTOR: Final = 3
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
@@ -119,11 +124,13 @@ class RedisPyConnection(FailoverConnection):
         session = Session(cluster, int(options.get("db") or 0), partial(CallerPop, make_connection))
         self._reply_timeout_s: float | None = options.get("socket_timeout")
         self._decodes = bool(options.get("decode_responses"))
-        self._is_plain = False  # connected to a server without sessions
+        self._is_plain = False  # True if the server lacks the ONCE commands, as Redis does
         self._connector: object = None  # the thread or task that is connecting
-        self._closes = 0  # how often the application, in any thread, has closed it
+        # How often the application has closed this connection. A change during a read shows that
+        # another thread or task has closed it.
+        self._closes = 0
         self._closed_in_write = False  # whether the last close interrupted a write
-        self._checked_closes = -1  # ``_closes`` when a pool last checked the connection
+        self._checked_closes = -1  # the value of ``_closes`` at the pool's last ``can_read`` check
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
         make_probe = partial(self._probe_class, **login, protocol=2)
@@ -148,7 +155,11 @@ class RedisPyConnection(FailoverConnection):
 
     @property
     def _connect_callbacks(self) -> list[Any]:
-        """redis-py's connect callbacks. They are hidden until the search has settled on a node."""
+        """redis-py's connect callbacks, such as the one with which PubSub subscribes again.
+
+        The list appears empty during a failover's connection attempts, so that the callbacks run
+        only once, on the node that is finally chosen.
+        """
         return [] if self._is_connector() else self._callbacks
 
     @_connect_callbacks.setter
@@ -167,7 +178,7 @@ class RedisPyConnection(FailoverConnection):
         return packed
 
     def _is_direct(self) -> bool:
-        """Whether calls go straight to redis-py: with a plain server, or during the handshake."""
+        """Whether to use redis-py's own methods: in its handshake, or at a server like Redis."""
         return self._is_plain or self._is_connector()
 
     def _is_connector(self) -> bool:
@@ -176,8 +187,9 @@ class RedisPyConnection(FailoverConnection):
     def _skips_check(self) -> bool:
         """Whether to skip the pool's ``can_read`` check, because the connection is new.
 
-        A stopping node may close a new connection at once. If the pool's check saw that twice, it
-        would raise. Without the check, the request finds the close and moves to another node.
+        A stopping node may close a new connection at once. The pool would reconnect once, and raise
+        an error if that connection is closed too. Without the check, the first request notices the
+        close and fails over to another node.
         """
         is_first, self._checked_closes = self._checked_closes != self._closes, self._closes
         is_idle = not (self.awaits_reply or self._session.is_streaming)
@@ -204,11 +216,11 @@ class RedisPyConnection(FailoverConnection):
     # ---- Sending ----
 
     def _must_defer(self, requests: list[Request]) -> bool:
-        """Queue a subscriber's requests if they arrive in the middle of its own handshake.
+        """Queue a request such as UNSUBSCRIBE that interrupts this connection's own handshake.
 
-        That happens when the garbage collector runs a finalizer that unsubscribes, as Celery's
-        results do. If the request were sent at once, its reply would be mistaken for a reply of the
-        handshake.
+        Returns whether it was queued. This happens when the garbage collector runs a finalizer that
+        unsubscribes, as Celery's result objects do. If the request were sent at once, its reply
+        would be mistaken for a reply of the handshake.
         """
         if not (requests and requests[0][0] in STREAMING and self._is_connector()):
             return False
@@ -238,7 +250,8 @@ class RedisPyConnection(FailoverConnection):
         """Raise DataError if this request would make it impossible to match writes with replies.
 
         That applies to CLIENT REPLY OFF and SKIP, and to SUBSCRIBE and the like in a pipeline with
-        writes. Without writes, such a command switches the session to streaming.
+        writes. Without writes SUBSCRIBE is allowed, and the session stops matching replies to
+        requests from then on.
         """
         (name, data), session = request, self._session
         if name == b"CLIENT":
@@ -267,8 +280,8 @@ class RedisPyConnection(FailoverConnection):
         return not self._unsent
 
     async def _send_rest(self) -> None:
-        # Leave a failed node before sending. A subscriber is not moved here but by its reader,
-        # which may be another thread.
+        # If the node has failed, reconnect before sending. This does not apply to a subscriber. It
+        # reconnects when it reads, which may happen in another thread.
         if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
@@ -276,9 +289,10 @@ class RedisPyConnection(FailoverConnection):
     # ---- Reading ----
 
     async def _read_pop(self, read: Reader, deadline: Deadline, *, closes: bool) -> Any:
-        """Read the reply to a blocking pop, and decode it only after it is acknowledged.
+        """Read the reply to a blocking pop, and decode it to text only after ONCE ACK.
 
-        An element that cannot be decoded is not requeued, because it would block its queue forever.
+        An element that cannot be decoded raises an error, and is not put back. It would fail again
+        at each pop, and block its queue forever.
         """
         reply = await self._read(partial(read, disable_decoding=True), deadline, closes=closes)  # type: ignore[call-arg]
         try:
@@ -302,10 +316,11 @@ class RedisPyConnection(FailoverConnection):
         failure: BaseException | None = None,
         reply: Any = PENDING,
     ) -> Any:
-        """Return the caller's next reply, or PENDING if a poll has timed out.
+        """Return the caller's next reply, or PENDING if the caller only polls and the time is up.
 
-        The subclass's fast path may have tried to read already. It then passes the ``failure`` that
-        it got, or the ``reply`` if that has ended a batch and more requests are queued.
+        The fast path in ``read_response`` may have tried to read already. If that raised, it passes
+        the exception as ``failure``. If it got the reply, but queued requests must be sent before
+        returning it, it passes ``reply``.
         """
 
         close_count = self._closes
@@ -318,7 +333,8 @@ class RedisPyConnection(FailoverConnection):
             except exceptions.ResponseError as error:
                 self._on_heard()
                 received = self._error_reply(error)
-            self._check_not_closed(close_count)  # a close by another thread drops the request
+            # Raise if another thread has closed the connection meanwhile, which drops the request.
+            self._check_not_closed(close_count)
             self._outage = None
             return self._session.on_reply(received)
 
@@ -343,7 +359,7 @@ class RedisPyConnection(FailoverConnection):
         return reply
 
     def _error_reply(self, error: exceptions.ResponseError) -> exceptions.ResponseError:
-        """Translate an error reply for the caller. Raises a LinkError if it ends the batch."""
+        """Translate an error reply for the caller. Raise a LinkError if we must reconnect."""
         text = str(error)
         self._check_batch_goes_on(text)
         if not is_lost_reply(text):
@@ -385,10 +401,11 @@ class RedisPyConnection(FailoverConnection):
             del error  # breaks a reference cycle through the traceback
 
     def _must_hand_out(self, error: BaseException) -> bool:
-        """Whether to return a popped element although no node has confirmed its ONCE ACK.
+        """Whether to return a popped element to the caller, although the failover has given up.
 
-        That is done when the failover gives up, and the pop was the caller's last request. Raising
-        an error instead could lose the element: see ``pops.py``.
+        The client has confirmed the element's receipt with ONCE ACK, but got no answer. If the
+        cluster has applied the ACK, raising an error would lose the element. This applies only if
+        the pop was the caller's last request.
         """
         session = self._session
         gives_up = isinstance(error, GaveUpError | UnresumableError)
@@ -396,18 +413,18 @@ class RedisPyConnection(FailoverConnection):
         return gives_up and is_last and self._can_move() and find_interruption(error) is None
 
     def _hand_out_element(self) -> Any:
-        """Return the reply of the unconfirmed pop.
+        """Return a popped element to the caller, although its ONCE ACK was never answered.
 
-        The connection keeps its state, and its next request searches for a node again.
+        The connection keeps its login and other state, and its next request reconnects.
         """
         log.warning(UNCONFIRMED_POP)
         self._is_ready, self._outage = False, None
         return self._session.on_reply(1)
 
     def _on_abandoned(self) -> None:
-        """Have the node probed, because a cancellation or a signal has ended a wait for it.
+        """Have the node probed, because a cancellation or a signal has interrupted a wait for it.
 
-        That may have been the application's own timeout, and so a sign that the node hangs.
+        The cause may be the application's own timeout, which would suggest that the node hangs.
         """
         detector, silence_s = self._node.detector, self._options.silence_s
         is_due = not (self._is_ready and self._session.is_blocked)
@@ -421,8 +438,9 @@ class RedisPyConnection(FailoverConnection):
     def _may_read_on(self, error: BaseException) -> bool:
         """Whether the connection is still usable after this exception has interrupted a read.
 
-        A subscriber's is. So is a connection whose task was cancelled, because a cancellation
-        arrives only at an ``await``.
+        A subscriber's connection is usable, because it matches no replies to requests. So is a
+        connection whose task was cancelled: that happens only at an ``await``, where the state is
+        consistent.
         """
         if isinstance(error, exceptions.RedisError):
             return False
@@ -446,8 +464,9 @@ class RedisPyConnection(FailoverConnection):
                 if (result := await read()) is not PENDING:
                     return result
             except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
-                # These are replies to the caller's request, and no failures of the node. In session
-                # mode, only a script can reply LOADING.
+                # redis-py treats these as connection errors, but here they are replies to the
+                # caller's request, so do not fail over. After ONCE HELLO a node never answers
+                # LOADING itself, so that error can only come from a script.
                 raise
             except Exception as error:
                 raise_interruption(error)
@@ -464,7 +483,9 @@ class RedisPyConnection(FailoverConnection):
     def _can_move(self) -> bool:
         """Whether the connection can fail over unnoticed, without losing state that matters."""
         session = self._session
-        if session.is_streaming:  # redis-py's PubSub subscribes again in a connect callback
+        # A subscriber can fail over only if it has a connect callback, in which redis-py's PubSub
+        # subscribes again.
+        if session.is_streaming:
             return any(each() for each in self._callbacks)
         return self.awaits_reply and not session.state.is_tracking
 
@@ -474,7 +495,8 @@ class RedisPyConnection(FailoverConnection):
 
     async def _reconnect(self, deadline: Deadline, closes: int) -> None:
         """Try the nodes in turn until one takes over."""
-        while self._connector is not None:  # a subscriber's other thread may be connecting
+        # Wait if another thread is reconnecting. A subscriber is often used by two threads.
+        while self._connector is not None:
             await self._io_sleep(_CONNECT_POLL_S)
             deadline.check()
         if self._is_ready or self._is_plain:
@@ -500,17 +522,18 @@ class RedisPyConnection(FailoverConnection):
             await self._io_connect()
         else:
             timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
-            # The detector cannot interrupt redis-py's handshake, so only this timeout ends a hang.
+            # The failure detector cannot interrupt redis-py's handshake. So keep the first attempt
+            # short, because only this timeout gets us away from a node that hangs.
             if self._may_fail_over_early and outage.last_failure is None:
                 timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)
 
     def _may_queue(self, outage: Outage) -> bool:
-        """Whether the handshake may be queued behind others, and so deserves a longer timeout.
+        """Whether the node may be busy with many handshakes, so that ours needs a longer timeout.
 
-        That is so in a failover to a node that was just heard from. Any other handshake keeps its
-        short timeout, because the detector cannot interrupt it.
+        That is so in a failover to a node that has just answered another connection. In all other
+        cases the timeout stays short, because nothing else can end a handshake with a hung node.
         """
         is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
         return is_heard and outage.is_move_to(self._node)
@@ -525,24 +548,28 @@ class RedisPyConnection(FailoverConnection):
         except (exceptions.TimeoutError, TimeoutError):
             count = address_count(self._node) if self._is_blocking else 1
             if ran_late(self._heard_s, count * timeout_s):
-                self._on_sent()  # this process was paused, which is not the node's fault
+                # This process was paused during the wait. Restart the timer, so that the delay does
+                # not count against the node.
+                self._on_sent()
             raise
 
     async def _go_on_without_session(
         self, refusal: ReplyError, outage: Outage, deadline: Deadline
     ) -> None:
-        """Fall back to redis-py's behavior at a server without sessions.
+        """Fall back to redis-py's behavior, because the server has refused ONCE HELLO.
 
-        Raises a LinkError instead if a pending write, WATCH or MULTI needs a session, or if another
-        node may still offer one.
+        Raises a LinkError instead if a write, WATCH or MULTI is pending, which can't be continued
+        safely there. It also does so if an untried node may still accept ONCE HELLO.
         """
         session, cluster = self._session, self._cluster
         if is_login_error(refusal):
             raise refusal
-        if self._node not in cluster.given:  # another server has taken a learned address
+        # The address was discovered and not configured, so it belonged to one of our nodes. Some
+        # other server must have taken it over.
+        if self._node not in cluster.given:
             raise LinkError(f"{self._node} has no sessions: {refusal}")
-        # An old witness also lacks ONCE, but has no data. This read raises there, so that it is not
-        # mistaken for plain Redis.
+        # A witness of an old version also refuses ONCE HELLO, but it has no data to serve. This
+        # read raises an error there, so that the witness is not mistaken for plain Redis.
         await self._ask(READ, deadline)
         outage.has_logged_in = True
         needs_session = session.is_in_write or session.state.watches or session.state.transaction

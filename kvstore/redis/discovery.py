@@ -1,7 +1,7 @@
-"""The option ``discover``: a background thread for each cluster drives ``kvstore.failover.discovery``.
+"""The option ``discover``: a background thread for each cluster keeps its list of nodes current.
 
-A list of nodes is shared only by connections with the same given nodes, login and TLS options.
-Nothing here reads a clock, which the application's tests may have frozen.
+Connections share a list only if they have the same configured nodes, login and TLS options. Nothing
+here reads a clock, because the application's tests may have frozen it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ class RefreshedCluster(DiscoveringCluster):
     def __init__(self, given: list[KnownNode], make_connection: Callable[..., Any]) -> None:
         super().__init__(given)
         self.make_connection = make_connection  # creates a blocking connection to a host and port
-        self.connections: weakref.WeakSet[object] = weakref.WeakSet()  # open or not
+        # All connection objects that use this cluster, open or not. The thread runs while any
+        # exist.
+        self.connections: weakref.WeakSet[object] = weakref.WeakSet()
         self.refreshers: dict[int, _RefresherThread] = {}  # the running thread, by process id
         self.has_connected = False
         self._has_warned_of_version = False
@@ -83,7 +85,8 @@ class _RefresherThread(Refresher):
         finally:
             cluster.refreshers.pop(self._pid, None)
             self.close()
-        cluster.start_refresher()  # in case a connection was created meanwhile
+        # A connection may have been created while this thread was ending, and needs a new thread.
+        cluster.start_refresher()
 
     def _is_needed(self) -> bool:
         # With gevent this thread is a greenlet, which survives a fork. The pid check ends it in the
@@ -117,8 +120,8 @@ def refreshed_cluster(
 ) -> RefreshedCluster:
     """Return the shared ``RefreshedCluster`` for a new connection, and register it there.
 
-    The cluster outlives its connections, because after an outage libraries create new connections
-    from the original URL, whose nodes may be gone.
+    The object is kept even when it has no connections. After an outage, libraries create new
+    connections from the original URL, whose nodes may be gone, so the discovered ones are needed.
     """
     _refuse_own_transport(type(connection))
     has_tls = isinstance(connection, redis.SSLConnection | redis.asyncio.SSLConnection)
@@ -160,8 +163,8 @@ def _after_fork() -> None:
     for cluster in _clusters.values():
         cluster.idle_sessions.clear()
         cluster.refreshers.clear()
-        # Wait before connecting, because a process that daemonizes is about to close all its
-        # descriptors.
+        # Let the thread pause before it connects. A process that daemonizes closes all its file
+        # descriptors right after the fork, and would close the thread's socket.
         cluster.start_refresher(waits=True)
 
 

@@ -6,7 +6,7 @@ from redis import exceptions
 
 
 class OutcomeUnknownError(exceptions.RedisError):
-    """A write took effect once or not at all. Sending it again may apply it twice."""
+    """It is unknown whether a write took effect. Sending it again may apply it twice."""
 
 
 class UnreachableError(OutcomeUnknownError, exceptions.ConnectionError):
@@ -18,7 +18,7 @@ class ReplyTimeoutError(OutcomeUnknownError, exceptions.TimeoutError):
 
 
 class ReplyLostError(exceptions.ResponseError):
-    """The request was executed once. Its reply was too large to keep, and was lost in a failover."""
+    """The request was executed once, but a failover lost its reply, which was too big to keep."""
 
 
 class UnknownReplyError(OutcomeUnknownError, exceptions.ResponseError):

@@ -23,13 +23,18 @@ _SOCKET_TIMEOUT: Final = re.compile(r"(.*The \w+ operation )?timed out")
 
 
 def find_interruption(error: BaseException) -> BaseException | None:
-    """Return the application's own exception if ``error`` is one or hides one, or else None."""
+    """Return the application's own exception, such as one from a signal handler, or None.
+
+    It may be ``error`` itself, or an exception that redis-py has caught and replaced by ``error``.
+    """
     if not isinstance(error, Exception):
         return error
     each: BaseException | None = error
     while each is not None and (traceback := each.__traceback__) is not None:
         if each is not error and not _module_of(traceback).startswith(_CLIENT_MODULES):
-            break  # an older exception, which the application was handling during the call
+            # The rest of the chain is older than this call: the application was already handling
+            # it.
+            break
         if _is_from_application(each, traceback):
             return each
         each = each.__context__
@@ -37,7 +42,7 @@ def find_interruption(error: BaseException) -> BaseException | None:
 
 
 def raise_interruption(error: BaseException) -> None:
-    """Raise the application's own exception if ``error`` is one or hides one."""
+    """If ``error`` is or wraps an exception from the application, raise that exception."""
     if (interruption := find_interruption(error)) is not None:
         raise interruption
 
@@ -58,8 +63,8 @@ def raise_if_swallowed(error: BaseException | None) -> None:
 
 def _is_from_application(error: BaseException, traceback: TracebackType) -> bool:
     if isinstance(error, RedisError) or not isinstance(error, Exception):
-        # A CancelledError in the chain is not the application's: asyncio's timeouts are raised from
-        # one.
+        # redis-py's errors are not the application's. Nor is a CancelledError that is only the
+        # context of another exception, because asyncio raises its timeouts while handling one.
         return False
     while (inner := traceback.tb_next) is not None:
         if _is_signal_handler(inner, traceback.tb_frame):
@@ -70,11 +75,12 @@ def _is_from_application(error: BaseException, traceback: TracebackType) -> bool
         return not module.startswith(_IO_MODULES)
     if error.errno or isinstance(error, ssl.SSLError):
         return False
-    # An exception that is thrown into a greenlet surfaces in these modules.
+    # With gevent or eventlet, both a socket timeout and an exception that the application throws
+    # into a greenlet are raised in the library's modules. Only the text tells them apart.
     if module.startswith(_GREENLET_MODULES):
         return not _SOCKET_TIMEOUT.fullmatch(str(error))
-    # An exception that was thrown into a thread has no arguments. asyncio's timeouts have none
-    # either, so exclude those.
+    # An exception that was injected into this thread, as by PyThreadState_SetAsyncExc, has no
+    # arguments. asyncio's own timeouts have none either, so exclude those.
     return not (error.args or module.startswith(("asyncio.", "async_timeout.")))
 
 

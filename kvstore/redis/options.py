@@ -1,4 +1,4 @@
-"""The options of ``kvstore.redis``, and the checks that every constructor gives failover."""
+"""Parses the options of ``kvstore.redis``, and refuses those that would rule out failover."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ OWN_OPTIONS: Final[tuple[str, ...]] = (
     "keep_watches",
 )
 SILENCE_TIMEOUT_S: Final = 1.0
-# ``redis.Redis`` passes its own defaults for these options to the pool. They are removed again
-# unless the caller has given them.
+# ``redis.Redis`` passes its own defaults for these options to the pool. Those values are removed,
+# so that this package's defaults apply unless the caller has set the option.
 _ONLY_IF_GIVEN: Final = ("socket_timeout", "socket_connect_timeout", "ssl_check_hostname")
 _BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
@@ -65,7 +65,7 @@ def _seconds(options: dict[str, Any], name: str, default_s: float) -> float:
 
 
 def with_hostname_check(options: dict[str, Any]) -> dict[str, Any]:
-    """TLS options that check each node's host name by default, which redis-py 5 does not."""
+    """Return the TLS options with host name checking on by default. In redis-py 5 it is off."""
     verifies = options.get("ssl_cert_reqs", "required") not in (None, "none", ssl.CERT_NONE)
     return {"ssl_check_hostname": verifies, **options}
 
@@ -76,7 +76,7 @@ def comparable(value: object) -> object:
     Other objects than simple values are represented by their ``id``. So the cache must also keep
     the object alive, or the id could be reused.
     """
-    # Unwrap a ``_BlockingCredentials``, which ``login_options`` may have put around the provider.
+    # ``login_options`` may have wrapped a credential provider. Compare the provider itself.
     value = getattr(value, "provider", value)
     if isinstance(value, list | tuple):
         return tuple(value)
@@ -173,7 +173,8 @@ class ConnectionClasses:
         return options
 
     def _new_pool(self, options: dict[str, Any], own: dict[str, Any]) -> Any:
-        # Only redis-py knows how its version turns a client's arguments into those of a pool.
+        # Let redis-py create a throwaway client, and take its pool. How a client's arguments become
+        # a pool's differs between redis-py's versions.
         template = self._library.Redis(**options)
         template.auto_close_connection_pool = False
         pool = template.connection_pool

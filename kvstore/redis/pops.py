@@ -1,12 +1,12 @@
 """Returns the element of a blocking pop to the cluster if the application did not get it.
 
-Until an element is acknowledged with ONCE ACK, the cluster requeues it by itself. But an exception
-can interrupt the call after that, at any line up to its return. So each layer that the exception
-passes through calls ``requeue``.
+The client confirms each element with ONCE ACK. Until then, the cluster puts the element back by
+itself after a failure. But an exception, such as one from a signal handler, can interrupt the call
+between the ACK and its return. So each layer that the exception passes through calls ``requeue``.
 
-Many workers exit on an error, and then nobody can requeue the element. So if no node answers the
-ONCE ACK within ``failover_timeout``, the pop returns its element instead of raising, although that
-may deliver it twice.
+If no node answers the ONCE ACK within ``failover_timeout``, the pop returns its element instead of
+raising, although that may deliver it twice. An error could lose the element, because many workers
+exit on an error, and then nobody could put it back.
 
 A successful call needs no final confirmation, so there is no last step that could be interrupted.
 """
@@ -34,7 +34,7 @@ _RETRY_S: Final = 1.0
 
 
 class CallerPop(Pop):
-    """A pop that belongs to the current call, and can be requeued from any thread."""
+    """A popped element that is put back, from any thread, if the call that popped it raises."""
 
     __slots__ = ("is_settled", "make_connection")
 
@@ -43,13 +43,16 @@ class CallerPop(Pop):
     ) -> None:
         super().__init__(logins, nack)
         self.make_connection = make_connection  # creates a blocking connection with failover
-        self.is_settled = False  # True once it was requeued, or must not be
+        self.is_settled = False  # True once the element was put back, or if it must never be
         if (reference := _current_call.get()) and (call := reference()) is not None:
             call.append(self)
 
 
 class CallPops(list[Pop]):
-    """Collects the pops of one client call or pipeline, even after its connection is released."""
+    """The elements that one client call or pipeline has popped.
+
+    The list outlives the call's use of its connection, so that a late exception can put them back.
+    """
 
     def __init__(self) -> None:
         _current_call.set(weakref.ref(self))
@@ -59,20 +62,20 @@ _current_call: Final[ContextVar[weakref.ref[CallPops] | None]] = ContextVar("cal
 
 
 def keep_popped(pop: Pop) -> None:
-    """Keep ``requeue`` from returning this element."""
+    """Mark this element as consumed, so that ``requeue`` does not put it back."""
     assert isinstance(pop, CallerPop)
     pop.is_settled = True
 
 
 def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
-    """Requeue these elements in the background, so that the caller's exception is not delayed.
+    """Put these popped elements back, in a thread so that the caller's exception is not delayed.
 
-    The thread is not a daemon, so a process that exits on the exception waits for the current
+    The thread is not a daemon. So if the exception ends the process, it first waits for the current
     attempt.
     """
     if isinstance(error, ResponseError):
-        # An error reply is no interruption. As in redis-py, it does not undo the other commands of
-        # a pipeline.
+        # One command of a pipeline got an error reply. As in redis-py, that does not undo the other
+        # commands, so their elements stay popped.
         return
     if due := [pop for pop in pops if isinstance(pop, CallerPop) and not pop.is_settled]:
         with suppress(RuntimeError):  # the interpreter is shutting down
@@ -84,7 +87,7 @@ def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
 
 
 def _send(pops: list[CallerPop]) -> None:
-    """Send ONCE NACK for each pop. Retry during an outage, unless the process is exiting."""
+    """Put each element back with ONCE NACK. Retry during an outage, unless the process exits."""
     until_s = now_s() + REQUEUE_S_MAX
     for pop in reversed(pops):  # reversed, because each goes back to the front of its list
         while (error := _try_nack(pop)) is not None:

@@ -1,8 +1,8 @@
-"""``ThreadProber``: the failure detector's I/O in ``kvstore.redis``, for blocking and asyncio clients alike.
+"""``ThreadProber``: the failure detector's I/O, for both blocking and asyncio clients.
 
-The detector gets a thread of its own, which runs only while a connection waits for its answer. So
-it finishes even if the caller gives up or the event loop stops. An idle application has no thread,
-and sends no probes.
+The detector gets a thread of its own, which runs only while a connection waits for a probe. So a
+probe finishes even if the caller gives up or the event loop stops. An idle application has no
+thread, and sends no probes.
 """
 
 from __future__ import annotations
@@ -99,4 +99,4 @@ class ThreadProber:
         threading.Event().wait(duration_s)  # a mock of ``time.sleep`` would make the detector spin
 
     def on_verdict(self, node: KnownNode, failure: LinkError) -> None:
-        """Do nothing, because waiting connections poll for the verdict themselves."""
+        """Do nothing, because waiting connections poll the failure detector for its result."""

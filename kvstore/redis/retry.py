@@ -41,8 +41,8 @@ class GuardedRetry:
         def on_failure(error: Exception, *details: Any) -> Any:
             if self._may_retry(error, batch_count):
                 return fail(error, *details)
-            # Call ``fail`` for its cleanup, but ignore its error: a WatchError would wrongly claim
-            # that nothing was written.
+            # Do not retry. Call ``fail`` only for its cleanup, and ignore its error. It may raise
+            # WatchError, which would wrongly tell the caller that nothing was written.
             with suppress(RedisError):
                 fail(error, *details)
             raise error
@@ -67,8 +67,8 @@ class GuardedRetry:
         session, connection = self._session, self._connection()
         if session.batch_count != batch_count:
             requeue(session.pops, error)
-        # As in redis-py, a subscriber stays connected after an interruption. It has no replies to
-        # match.
+        # As in redis-py, a subscriber stays connected after an exception such as KeyboardInterrupt.
+        # It matches no replies to requests, so it cannot get out of step.
         if connection is None or connection._is_subscriber():
             return None
         return connection if connection.awaits_reply or find_interruption(error) else None

@@ -35,7 +35,9 @@ class SpawnWorker(rq.SpawnWorker):
         own = {name: options.pop(name) for name in OWN_OPTIONS if name in options}
         os.environ[_VARIABLE] = urlencode(own, doseq=True)
         connection_class = self.connection.connection_pool.connection_class
-        starter = copy.copy(self)  # a copy, as other threads use this worker's connection
+        # Start the job from a copy of this worker, because its connection has to be replaced, and
+        # other threads are using the original.
+        starter = copy.copy(self)
         starter.connection = redis.Redis.from_pool(
             redis.ConnectionPool(connection_class=connection_class, **options)
         )
@@ -44,7 +46,7 @@ class SpawnWorker(rq.SpawnWorker):
 
     @classmethod
     def find_by_key(cls, worker_key: str, connection: Any, *args: Any, **options: Any) -> Any:
-        """Find the worker. In a job's process, give it a client with failover first."""
+        """Look up a worker. In a job's process, switch to a client with failover first."""
         if _VARIABLE in os.environ and not isinstance(connection, Redis):
             arguments = get_connection_kwargs(connection)
             for name, texts in parse_qs(os.environ[_VARIABLE]).items():

@@ -31,10 +31,12 @@ _SETTINGS: Final = (*_FILES, "cert_reqs", "ca_data", "check_hostname", "certific
 
 
 class _Entry:
-    """The context for one set of options, once it is built."""
+    """A cache entry: the shared TLS context for one set of options."""
 
     def __init__(self, settings: Mapping[str, object]) -> None:
-        self.settings = settings  # kept alive, because the cache key contains their ids
+        # Keep the option values alive, because the cache key contains their ``id``s, which could
+        # otherwise be reused.
+        self.settings = settings
         self.lock = threading.Lock()
         self.shared: SharedContext | None = None
 

@@ -1,4 +1,4 @@
-"""Lists with a URL for each node, as Celery and Django write them, and the masking of passwords."""
+"""Joins lists with one URL per node, as in Celery and Django, and masks passwords in URLs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def _parts(url: str) -> tuple[str, ...]:
 
 
 def _split_list(urls: str | Iterable[str]) -> list[str]:
-    if isinstance(urls, str):  # a password may contain a semicolon
+    # Split at semicolons, except at one that is part of a password.
+    if isinstance(urls, str):
         urls = re.split(r";(?![^/]*@)", urls)
     return [url for url in urls if url.strip()]
 
@@ -73,10 +74,11 @@ def mask_passwords(urls: str | Iterable[str], mask: str) -> str:
 
 
 def django_cache_nodes() -> list[str]:
-    """The nodes of all URLs in ``LOCATION``, if a Django cache is making a pool for one of them.
+    """Return the nodes of all URLs in ``LOCATION`` if the caller is a Django cache, or else [].
 
-    Django and django-redis write only to the first URL, and do not tell its pool about the others.
-    They offer no hook for that, so this searches the call stack for the cache's client.
+    Django and django-redis create one pool for each URL, and send all writes to the first. That
+    pool needs the other nodes for a failover, but is not told of them. There is no hook for that,
+    so this searches the call stack for the cache's client.
     """
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
