@@ -31,7 +31,9 @@ OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024
 # The most bytes of call arguments that one batch records for MONITOR.
 ARGV_BYTES_MAX: Final = 1024 * 1024
 _OVERHEAD_BYTES: Final = 50
-COUNT_MAX: Final = 10**12  # /metrics could not show larger counts
+# A count of this size or more in the worker's report is refused as malformed, because /metrics
+# could not show it.
+COUNT_MAX: Final = 10**12
 
 _COUNTS_BYTES_MAX: Final = 16 * 1024  # the longest CALLS row that the server accepts
 
@@ -41,15 +43,17 @@ _NO_CALLS: Final[Mapping[int, Sequence[Call]]] = {}
 
 
 class CallReport(NamedTuple):
-    """The commands that the scripts of one batch called."""
+    """Statistics and details of the ``redis.call`` commands that a batch of scripts has made."""
 
     hits: int = 0
     misses: int = 0
     counts: Sequence[tuple[str, int]] = ()  # (command name, count)
     errors: Sequence[tuple[str, str, bool, int]] = ()  # (name, error code, was refused, count)
-    propagated: Sequence[tuple[str, int]] = ()  # (error code, count)
+    # (error code, count) of the failed calls whose error the script returned as its own reply.
+    propagated: Sequence[tuple[str, int]] = ()
     keys: Sequence[tuple[int, Sequence[bytes]]] = ()  # accessed keys, by database
-    monitored: Mapping[int, Sequence[Call]] = _NO_CALLS  # by request index
+    # The calls to show to MONITOR clients, by the index of their request in the batch.
+    monitored: Mapping[int, Sequence[Call]] = _NO_CALLS
 
 
 class ScriptObserver(Protocol):
@@ -101,9 +105,11 @@ class CallRecorder:
         self._monitored_bytes_left = ARGV_BYTES_MAX if wants_argv else 0
 
     def record_error(self, name: str, error: KVError, *, was_refused: bool) -> None:
-        """Record a failed call.
+        """Record a ``redis.call`` that ended in an error.
 
-        A refused call never ran, so it is counted here. ``record_call`` counts the calls that ran.
+        ``was_refused`` means that a check rejected the command before it ran. Such a call is also
+        added to the command's call count here, because ``record_call`` sees only the calls that
+        ran.
         """
         self.counts[name] += was_refused
         self._errors[name, error.resp_code, was_refused] += 1
@@ -126,9 +132,10 @@ class CallRecorder:
             self._monitored.append([b"CALL", b"%d" % self.request_index, b"%d" % database, *argv])
 
     def end_script(self, reply: bytes) -> None:
-        """Note whether the script returned the error of its last failed call as its own reply.
+        """Note whether a finished script's reply is the error of its last failed ``redis.call``.
 
-        As in Redis, such an error counts only once in the error statistics.
+        The error statistics then count that error once, as in Redis, and not once for the call and
+        again for the script.
         """
         error, self._last_error = self._last_error, None
         if error is not None and reply.startswith(
@@ -138,8 +145,8 @@ class CallRecorder:
 
     def encode_rows(self, hits: int, misses: int) -> Iterator[Argv]:
         """Yield the report's rows: see the module docstring."""
-        # The counts are joined into one argument. Every batch sends this row, and each separate
-        # argument would add to the cost of encoding it.
+        # Join all counts into one argument. This row is sent after every batch of scripts, and one
+        # long argument is cheaper to encode than many short ones.
         counts = " ".join([f"{name} {count}" for name, count in self.counts.items()])
         yield [b"CALLS", f"{hits} {misses} {counts}".encode()]
         for (name, code, was_refused), count in self._errors.items():
@@ -180,8 +187,8 @@ def decode_call_report(rows: Sequence[Argv]) -> CallReport:
                 keys.append((_parse_count(args[0]), args[1:]))
             case b"CALL":
                 request_index, database, *argv = args
-                # Raise if the command is unknown. MONITOR must not show it, because it might be a
-                # password.
+                # ``lookup`` raises for an unknown command. MONITOR must not show such a command,
+                # because its text might be a password.
                 lookup(argv)
                 monitored[int(request_index)].append((_parse_count(database), argv))
             case _:

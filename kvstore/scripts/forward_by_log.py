@@ -47,8 +47,9 @@ from raft.requests.pending_writes import HIDDEN_BY_SNAPSHOT
 
 @dataclass(eq=False)
 class _LoggedRequest:
-    """A local client's script request that was proposed as a JOB entry, and awaits its ANSWER
-    entry.
+    """A local client's script request that is being forwarded to the primary through the log.
+
+    This node has proposed a JOB entry with the request, and waits for the primary's ANSWER entry.
     """
 
     request: ScriptRequest
@@ -57,7 +58,10 @@ class _LoggedRequest:
 
 
 class LogForwarder:
-    """Logs local script requests, and runs logged ones while this node is the primary."""
+    """Forwards script requests to the primary by storing them in the replicated state.
+
+    While this node is the primary, it also runs the requests that it finds there.
+    """
 
     def __init__(
         self,
@@ -80,22 +84,32 @@ class LogForwarder:
         self._finish = finish
         self._lock = threading.Lock()  # guards the fields below
         self._logged: dict[bytes, _LoggedRequest] = {}
-        self._started: set[bytes] = set()  # logged requests that this primary has started
+        # The names of the requests in the replicated state that this node has started as the
+        # primary.
+        self._started: set[bytes] = set()
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a local client is waiting for the answer to a logged request."""
+        """Whether a local client waits for a script that was forwarded through the log."""
         return bool(self._logged)
 
     @property
     def has_requests(self) -> bool:
-        """Whether the state holds a request of any node, or this node awaits or runs one."""
+        """Whether any script request that goes through the log is unfinished.
+
+        That is so if the replicated state holds a request, whichever node it came from, or if this
+        node still waits for a request or is running one.
+        """
         return bool(self._machine.store.forwarded_scripts or self._logged or self._started)
 
     # ---- On the client's node ----
 
     def forward(self, requests: Sequence[ScriptRequest], origin: Origin, until_s: float) -> None:
-        """Propose requests, which time out at ``until_s``. Continues in ``on_applied``."""
+        """Propose a JOB command for each request, which stores it where any primary will find it.
+
+        ``on_applied`` receives the answers. A request that has none by ``until_s`` fails with an
+        unknown outcome.
+        """
         logged = {secrets.token_bytes(8): _LoggedRequest(each, until_s) for each in requests}
         writes: list[Write] = []
         for name, each in logged.items():
@@ -139,7 +153,10 @@ class LogForwarder:
                 logged.request.on_done(without_traceback(error), 0)
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Handle the answers applied since the last call, and start any newly logged requests."""
+        """Pass the primary's newly applied answers to the local clients that wait for them.
+
+        On the primary, also start the script requests that the entries have added to the state.
+        """
         has_news = changes.script_results and (self._logged or self._started)
         if not (has_news or changes.has_script_requests or changes.is_snapshot):
             return
@@ -160,7 +177,10 @@ class LogForwarder:
     # ---- On every node, periodically and after entries about logged scripts ----
 
     def cron(self) -> None:
-        """Time out overdue requests and, on the primary, start the logged ones."""
+        """Time out the requests that local clients have waited too long for.
+
+        On the primary, also start each request in the replicated state that is not running yet.
+        """
         requests, now_s = self._machine.store.forwarded_scripts, self._node.clock.now_s()
         with self._lock:
             late = [name for name, logged in self._logged.items() if logged.until_s < now_s]
@@ -176,9 +196,10 @@ class LogForwarder:
             self._start(due)
 
     def _start(self, texts: Iterable[tuple[bytes, bytes]]) -> None:
-        """Submit logged requests, given as (name, encoded request), to the scheduler.
+        """Decode script requests from the replicated state, and submit them to the scheduler.
 
-        A request that needs no run, such as an expired one, is answered at once.
+        ``texts`` has (name, encoded request) pairs. If a request has no script to run, for example
+        because its deadline has passed, its answer is proposed at once.
         """
         requests: list[ScriptRequest] = []
         for name, text in texts:
@@ -190,9 +211,11 @@ class LogForwarder:
         self._submit(requests)
 
     def _on_done(self, name: bytes, outcome: Outcome, index: int) -> None:
-        """Answer or retry a request whose run on this primary has failed.
+        """Handle the end of a forwarded request on this primary, if the request has failed.
 
-        A successful run needs nothing here, because the entry with its writes has its replies too.
+        An error for the client is proposed as the request's answer. After a Raft error, such as
+        lost leadership, the request stays in the replicated state and is started again. A success
+        needs nothing here, because the log entry with the script's writes has its replies too.
         """
         if isinstance(outcome, KVError | OutdatedError):
             self._propose_result(name, encode_outcome(outcome))
@@ -200,7 +223,7 @@ class LogForwarder:
             self._release(name)
 
     def _propose_result(self, name: bytes, replies: Sequence[bytes]) -> None:
-        """Answer a request that wrote nothing."""
+        """Propose the ANSWER command for a forwarded request that has replies but no writes."""
 
         def end(pending: PendingRequest) -> None:
             if pending.error is not None:
@@ -213,8 +236,9 @@ class LogForwarder:
             self._release(name)
 
     def _release(self, name: bytes) -> None:
-        """Mark the request as not running, so that ``cron`` restarts it if it is still in the
-        state.
+        """Mark a forwarded request as not running.
+
+        If the request is still in the replicated state, the next ``cron`` then starts it again.
         """
         with self._lock:
             self._started.discard(name)

@@ -37,18 +37,23 @@ from raft.core.limits import APP_MESSAGES_BYTES_MAX, APPEND_BYTES_MAX
 RUN_MESSAGE: Final = b"RUN"
 OUTCOME_MESSAGE: Final = b"OUTCOME"
 PUBLISHED_MESSAGE: Final = b"PUBLISHED"
-# This marker can't be mistaken for a reply, because no RESP reply begins with a letter.
+# Appended to a request's replies if its scripts have published Pub/Sub messages. It can't be
+# mistaken for a reply, because no RESP reply begins with a letter.
 HAS_PUBLISHED: Final = b"published"
-# The outcome of a request that had no effect and never will. Its node may forward it again.
+# The primary's answer to a request that had no effect and never will. The client's node may safely
+# forward the request again.
 ASK_AGAIN: Final = [b""]
-# Longer requests go through the log. The log sends them in chunks, so they don't delay heartbeats.
+# The longest request that is sent to the primary as a direct message. A longer one goes through the
+# log, which sends it in chunks so that it does not delay heartbeats.
 MESSAGE_BYTES_MAX: Final = APPEND_BYTES_MAX
-# Longer replies go through the log. This limit is lower, because one script batch may produce
-# hundreds of OUTCOME messages.
+# The most bytes of replies that the primary sends back in an OUTCOME message. Longer replies go
+# through the log. The limit is lower than that for requests, because one batch of scripts may
+# produce hundreds of these messages at once.
 OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16
 # While the disk is full, replies can't go through the log, so an OUTCOME message may be larger.
 FULL_DISK_OUTCOME_BYTES_MAX: Final = APP_MESSAGES_BYTES_MAX // 2
-# How long a request may wait to be started. This allows for the primary's queue and for a failover.
+# How long a forwarded request may wait before the primary starts it. This is enough for a wait in
+# the primary's queue and for a failover.
 WAIT_S_MAX: Final = 30.0
 # Why a request's outcome is unknown.
 TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
@@ -57,16 +62,17 @@ TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
 BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 WITH_CODE: Final = frozenset(BY_HASH.values())
 
-# Markers that may precede a request's commands. This one says that the client's node has a MONITOR
-# client.
+# The next four constants are markers that may precede the commands in an encoded request. This
+# marker says that the client's node has a MONITOR client, and so needs the scripts' calls.
 _WANTS_ARGV: Final = b"WORDS"
 # The client has set CLIENT NO-TOUCH.
 _NO_TOUCH: Final = b"NO-TOUCH"
-# The client's node has blocked clients.
+# This marker says that the client's node has clients in blocking commands such as BLPOP.
 _BLOCKED: Final = b"BLOCKED"
 # The request has several steps. The number of commands in each step follows.
 _STEPS: Final = b"STEPS "
-# The outcome of a request that would have written during CLIENT PAUSE.
+# The primary's answer to a request that it has refused because the request would have written
+# during CLIENT PAUSE.
 _REFUSED_FOR_PAUSE: Final = [b"", encode_reply(StaleAdmissionError())[1:-2]]
 
 
@@ -164,8 +170,8 @@ def kill_kind(request: ScriptRequest) -> str:
 
 def encode_outcome(outcome: Sequence[Reply] | KVError | OutdatedError | None) -> list[bytes]:
     """Encode a request's replies, or the reason why it had no effect."""
-    # The request would have written during CLIENT PAUSE. The client waits out the pause at its own
-    # node.
+    # OutdatedError means that the request would have written during CLIENT PAUSE. This answer makes
+    # the client's node wait for the end of the pause, and then try again.
     if isinstance(outcome, OutdatedError):
         return _REFUSED_FOR_PAUSE
     if isinstance(outcome, StepFailedError):
@@ -200,11 +206,13 @@ def result_commands(
 ) -> list[Write]:
     """Return the log commands that carry a forwarded request's writes and replies.
 
-    The list is empty if the request had no effect and its replies fit in an OUTCOME message.
+    The list is empty if the request had no effect and its replies are short. The primary then
+    answers with a direct OUTCOME message, and needs no log entry.
 
-    ``has_other_effects`` says that the request has published messages, or that the client's batch
-    session must store its replies. ``awaits_messages`` says that the client's node must hold the
-    replies until the published messages arrive (``kvstore/scripts/forward_publish.py``).
+    ``has_other_effects`` says that the request needs the log even without writes: it has published
+    Pub/Sub messages, or its replies must be stored in case the client retries. ``awaits_messages``
+    says that the client's node must hold the replies until the published messages have reached it
+    (``kvstore/scripts/forward_publish.py``).
     """
     encoded = encode_outcome(replies) + [HAS_PUBLISHED] * awaits_messages
     calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
@@ -212,7 +220,8 @@ def result_commands(
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
     size_bytes = sum(map(len, encoded))
-    # Reads must work with a full disk, so they avoid the log even if MONITOR then misses their
+    # A script's calls for MONITOR can travel only in the log. But a read-only script must work
+    # while the disk is full. So it is then answered by a direct message, and MONITOR misses its
     # calls.
     if is_disk_full:
         fits_in_message = size_bytes <= FULL_DISK_OUTCOME_BYTES_MAX

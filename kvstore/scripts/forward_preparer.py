@@ -36,11 +36,13 @@ class RequestPreparer:
         on_done: OnDone,
         restore_codes: Callable[[ScriptRequest, Mapping[bytes, bytes | None]], bool] | None = None,
     ) -> ScriptRequest | list[bytes]:
-        """Decode a request, and return it ready to run.
+        """Decode a forwarded script request, and return it ready to run.
 
-        If the request is refused, or is a KILL command, return its encoded outcome instead.
-        ``restore_codes`` attaches the code of the named scripts to the request, and returns False
-        if a script is unknown.
+        If there is nothing to run, return the encoded answer instead. That happens if the request
+        is refused, or if it is SCRIPT KILL or FUNCTION KILL, which is executed right here.
+
+        The sender may name a script only by its SHA-1. ``restore_codes`` attaches each script's
+        code to the request, and returns False if this node does not know one of the scripts.
         """
         try:
             request, codes = decode_request(

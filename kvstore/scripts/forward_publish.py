@@ -31,7 +31,7 @@ def announce_published(node: RaftNode, index: int) -> None:
 
 
 class _HeldReply(NamedTuple):
-    """A script's reply that is held until the primary's PUBLISHED message arrives."""
+    """A forwarded script's reply that waits until the script's Pub/Sub messages have arrived."""
 
     entry_index: int
     until_s: float
@@ -39,7 +39,10 @@ class _HeldReply(NamedTuple):
 
 
 class PublishBarrier:
-    """Holds script replies until the scripts' Pub/Sub messages have arrived. Any thread."""
+    """Delays a forwarded script's reply until its Pub/Sub messages have reached this node.
+
+    Otherwise the client's next PUBLISH could overtake those messages. Any thread may call this.
+    """
 
     def __init__(self, loop: EventLoop) -> None:
         self._clock = loop.clock
@@ -49,17 +52,24 @@ class PublishBarrier:
         self._held: list[_HeldReply] = []
 
     def call_after(self, index: int, send: Callable[[], None]) -> None:
-        """Call ``send`` once the Pub/Sub messages of entry ``index`` have arrived, or on timeout."""
+        """Call ``send`` once the messages published by the scripts in entry ``index`` have arrived.
+
+        If the primary does not confirm that within PUBLISHED_WAIT_S, call ``send`` anyway.
+        """
         with self._lock:
             self._held.append(_HeldReply(index, self._clock.now_s() + PUBLISHED_WAIT_S, send))
         self.release()
 
     def on_message(self, index: bytes) -> None:
-        """Handle the primary's PUBLISHED message, which covers all entries up to ``index``."""
+        """Handle PUBLISHED: the primary has sent all Pub/Sub messages up to entry ``index``."""
         self.release(int(index))
 
     def release(self, through_index: int = 0) -> None:
-        """Send the replies of the entries up to this index, and those that have waited long enough."""
+        """Send the held script replies that need not wait any longer for Pub/Sub messages.
+
+        The messages of all log entries up to ``through_index`` count as arrived. Replies that have
+        waited for PUBLISHED_WAIT_S are sent too.
+        """
         with self._lock:
             self._published_index = published = max(self._published_index, through_index)
             held, now_s = self._held, self._clock.now_s()

@@ -46,19 +46,23 @@ from raft.node import RaftNode
 
 @dataclass
 class _Sender:
-    """What the primary knows about one process's requests in one term."""
+    """The primary's record of the script requests that one node process has sent in this term.
+
+    The sender numbers its requests. These *serials* let the primary recognize a repeated request.
+    """
 
     member_id: MemberId
     boot_id: bytes
     floor: int = 0  # the sender no longer waits for any lower serial
     started: set[int] = field(default_factory=set)
-    # The started serials whose requests have ended without an effect.
+    # The serials of the requests that were started and have ended without any effect. If the sender
+    # repeats such a request, it is told that it may forward it anew.
     without_effect: set[int] = field(default_factory=set)
 
     def raise_floor(self, floor: int) -> None:
-        """Forget the serials below ``floor``."""
-        # A sender's first floor in a term may be very high. So iterate over the passed range or
-        # over ``started``, whichever is shorter.
+        """Forget the requests numbered below ``floor``, which the sender no longer waits for."""
+        # ``self.floor`` starts at 0 in each term, while the sender's serials keep growing, so this
+        # range can be huge. Iterate over the range or over ``started``, whichever is shorter.
         passed = range(self.floor, floor)
         settled = (
             passed if len(passed) < len(self.started) else [s for s in self.started if s < floor]
@@ -120,9 +124,10 @@ class ScriptReceiver:
             self._submit(due)
 
     def _find_sender(self, member_id: MemberId, boot_id: bytes, term: int) -> _Sender | None:
-        """Return the record of a sending process, and create it if needed.
+        """Return the record of a node process that forwards scripts, and create it if needed.
 
-        Return None if the sender is not a member, or if this node is not the primary of ``term``.
+        Return None if that node is not a cluster member, or if this node is not the primary of
+        ``term``. The caller then ignores the message.
         """
         node = self._node
         if not node.is_leader or term != node.term or node.membership.get(member_id) is None:
@@ -153,15 +158,20 @@ class ScriptReceiver:
         return True
 
     def _on_done(self, sender: _Sender, serial: int, outcome: Outcome, index: int) -> None:
-        """Answer a request by message if it has ended without an effect (rule 3)."""
+        """Send a direct answer to a forwarded request that has ended without any effect.
+
+        A request whose entry was committed does not get here, because that entry has its replies.
+        """
         if isinstance(outcome, OutcomeUnknownError):
-            # The sender learns from the log whether the request's entry was committed.
+            # The request's entry may still be committed, so send no answer. The sender will see the
+            # outcome in the log.
             return
         if isinstance(outcome, AskAgainError):
             replies = ASK_AGAIN
         elif isinstance(outcome, NoLeaderError | NotLeaderError):
-            # An immediate retry would fail too, so send no answer. The sender will repeat the
-            # request, or learn from an entry of a later term that it was not executed.
+            # This node is no longer able to lead. Send no answer, because the sender would retry at
+            # once and fail again. It will repeat the request after a delay, or conclude from an
+            # entry of a later term that the request was not executed.
             self._record_no_effect(sender, serial)
             return
         elif isinstance(outcome, RaftError) and not isinstance(outcome, OutdatedError):

@@ -24,7 +24,10 @@ class _ArgumentError(Exception):
 
 
 def _returning_errors(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorate a function to return its argument error instead of raising it."""
+    """Decorate a function that Lua calls, so that a bad argument raises no Python exception.
+
+    The function returns (False, the argument's position, the reason) instead.
+    """
 
     @wraps(call)
     def checked(*arguments: object) -> object:

@@ -22,7 +22,7 @@ from kvstore.protocol.command_spec import CommandSpec
 
 @dataclass(frozen=True, slots=True)
 class PreadmittedCommand:
-    """The parts of a command's spec that each call needs, computed once."""
+    """What the fast path of ``redis.call`` needs to know about a command, computed in advance."""
 
     spec: CommandSpec
     argc_min: int

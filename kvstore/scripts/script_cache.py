@@ -39,12 +39,14 @@ class ScriptCache:
         self._lock = threading.Lock()  # guards the fields below
         self._codes: OrderedDict[bytes, bytes] = OrderedDict()  # the local cache, by SHA-1
         self._size_bytes = 0
-        # The number of scripts added so far. It serves as a logical clock: ``_used_at`` has its
-        # value at each script's last use.
+        # The number of scripts added so far. It serves as a clock for the LRU cache: ``_used_at``
+        # records for each script what this count was when the script was last used.
         self.added_count = 0
         self._used_at: dict[bytes, int] = {}
-        self.evicted_used_at = -1  # the ``_used_at`` of the most recently evicted script
-        self._last_flush: bytes | None = None  # the last cluster-wide flush applied here
+        # When the most recently evicted script was last used, on that clock. It tells whether a
+        # script that a client sent since it connected may have been evicted.
+        self.evicted_used_at = -1
+        self._last_flush: bytes | None = None  # identifies the last SCRIPT FLUSH applied here
         self._flushes_count = 0
 
     def add_local(self, code: bytes) -> bytes:

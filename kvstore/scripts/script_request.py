@@ -16,14 +16,17 @@ from kvstore.state.entry_payload import Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 
-# How long other writes wait for a script batch. If the batch takes longer and those writes cause a
-# conflict, the timeout for the rerun is twice the time that the failed run took.
+# How long other clients' writes are held back while a batch of scripts runs. If the batch takes
+# longer, those writes go ahead, and may force it to run again. They are then held back for twice as
+# long as the first run took.
 GATE_TIMEOUT_S: Final = 0.05
-# A batch that has run this long ends after the current step, so the gate seldom times out.
+# A batch that has run this long starts no further script or command. So most batches end before
+# other clients' writes are let through.
 SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 
-# A request's outcome is a reply per executed command, None if a watched key changed, or an error.
-# The callback also gets the index of the request's log entry, or 0 if there is none.
+# The outcome of a script request is one of three things: a reply for each executed command, None if
+# a WATCHed key has changed, or an error. ``OnDone`` gets the outcome, and the index of the
+# request's log entry (0 if there is none).
 Outcome = Sequence[Reply] | None | KVError | RaftError
 OnDone = Callable[[Outcome, int], None]
 
@@ -38,10 +41,11 @@ class StepFailedError(KVError):
 
 
 class ScriptRequest:
-    """One client's scripts, and the commands that it sent between them.
+    """The scripts that one client has sent together, and the commands that it sent between them.
 
-    It consists of atomic *steps*, each a command or a transaction. If a batch ends between two
-    steps, the client's thread resubmits the rest.
+    A request consists of atomic *steps*, each a script, a command or a transaction. The worker may
+    stop between two steps, for example when it runs out of time. The client's thread then submits
+    the remaining steps as a new request.
     """
 
     def __init__(
@@ -61,16 +65,19 @@ class ScriptRequest:
         touches: bool = True,
         has_blocked_clients: bool = False,
     ) -> None:
-        """``steps`` is the number of commands in each step. Usually there is one step.
+        """``steps`` has the number of commands in each step. By default there is one step.
 
-        ``name`` is set only for a request that another node has forwarded
-        (``kvstore/scripts/forwarded.py``). ``wants_argv`` then says that the client's node has a
-        MONITOR client, and ``has_blocked_clients`` that it has blocked clients. ``touches`` is
-        False after CLIENT NO-TOUCH.
+        ``touches`` is False after CLIENT NO-TOUCH.
+
+        Three arguments are only for a request that another node has forwarded
+        (``kvstore/scripts/forwarded.py``). ``name`` identifies the request. ``wants_argv`` says
+        that the other node has a MONITOR client, and ``has_blocked_clients`` that it has clients in
+        blocking commands.
         """
         self.commands = commands
-        # The first batch session tag among the commands, or None. In a batch session, the first
-        # command of each step is tagged, up to the last step that may write.
+        # A client that wants exactly-once retries (a *batch session*) has its commands tagged with
+        # their attempt and position. This is the first such tag, or None. Only the first command of
+        # a step is tagged, and no step after the last one that may write.
         self.first_tag = next((each.batch_tag for each, _ in commands if each.batch_tag), None)
         self.steps = steps or (len(commands),)
         # The client's user may have been deleted since admission. It then has no permissions.
@@ -81,9 +88,9 @@ class ScriptRequest:
         self.address = address  # the client's address
         self.client_name = client_name
         self.name = name
-        # These two are set only for a request that was forwarded by message. ``term`` is the only
-        # term in which it may take effect. ``codes`` has its scripts by SHA-1, in case the cache
-        # evicts them.
+        # These two are set only if another node has sent the request as a direct message. ``term``
+        # is the only Raft term in which the request may take effect. ``codes`` has the code of its
+        # scripts by SHA-1, because the cache may evict them before the request runs.
         self.term = 0
         self.codes: dict[bytes, bytes] = {}
         self.wants_argv = wants_argv
@@ -95,23 +102,21 @@ class ScriptRequest:
 
     @property
     def is_logged(self) -> bool:
-        """Whether the request was forwarded through the log
-        (``kvstore/scripts/forward_by_log.py``).
-        """
+        """Whether another node has forwarded the request through the log, not as a message."""
         return bool(self.name) and not self.term
 
     def step_commands(self, step: int) -> Sequence[Argv]:
-        """Return a step's commands, with its scripts first, to show which script is running."""
+        """Return a step's commands with the scripts first, for reporting what is running."""
         begin = sum(self.steps[:step])
         return scripts_first(self.commands[begin : begin + self.steps[step]])
 
     def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
-        """Return the KEEP commands that store the executed steps' replies in the client's batch
-        session.
+        """Return the KEEP commands, which store the replies in the log in case the client retries.
 
         A retry then gets the stored replies, and does not execute the steps again. The list is
-        empty without a batch session, or if the steps only read and no write follows them in the
-        client's batch.
+        empty if the client has not asked for exactly-once retries (a *batch session*). It is also
+        empty if the steps only read and the client has sent no write behind them, because they can
+        then safely run again.
         """
         if self.first_tag is None or not replies:
             return []
@@ -135,9 +140,10 @@ class ScriptRequest:
 
 
 def scripts_first(step: Sequence[Write]) -> list[Argv]:
-    """Return a step's commands, with its scripts first.
+    """Return the commands of one step, such as a transaction, with the scripts moved to the front.
 
-    A step is timed as a whole, and its time is attributed to the first command of this list.
+    A step is timed as a whole, and its time is attributed to the first command of this list. A
+    script is the most likely to have taken that time.
     """
     argvs = [argv for _, argv in step]
     if len(argvs) > 1:

@@ -36,19 +36,24 @@ from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
-FORWARD_DIRECTLY_S: Final = 10.0  # how long a script skips speculation after it needed the primary
-FORWARD_DIRECTLY_MAX: Final = 10_000  # the most entries in the table of such scripts
+# After a script has needed the primary, it is forwarded for this long without being tried locally.
+FORWARD_DIRECTLY_S: Final = 10.0
+# The most scripts, or combinations of scripts, that are remembered as needing the primary.
+FORWARD_DIRECTLY_MAX: Final = 10_000
 # A request is forwarded to the primary after this many runs that conflicted with newly applied
 # entries.
 TRIES_MAX: Final = 3
 REQUESTS_MAX: Final = 200  # the most requests in one script batch
 
-# The scripts (by SHA-1) and functions (by name) that a request calls.
+# Identifies what a request runs: the SHA-1 of each script, and the name of each function.
 _ScriptNames = frozenset[bytes]
 
 
 class SpeculativeRun:
-    """Script requests that run together on a secondary. An empty run only starts the worker."""
+    """Script requests that a secondary tries together on its own state, in case they only read.
+
+    A run without requests serves only to start the script worker.
+    """
 
     def __init__(
         self,
@@ -57,7 +62,7 @@ class SpeculativeRun:
         on_end: Callable[[SpeculativeRun], None],
     ) -> None:
         self.requests = requests
-        self.barrier = barrier  # the read barrier that precedes the run
+        self.barrier = barrier  # the completed read barrier that makes the local state current
         self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-scheduler
         self.tries_count = 0
         # The outcome of the last try. ``batch`` is set if it finished, ``timed_out`` if a request
@@ -68,14 +73,18 @@ class SpeculativeRun:
         self.has_failed = False
 
     def for_remaining(self, requests: Sequence[ScriptRequest]) -> SpeculativeRun:
-        """Return a follow-up run for the requests that this one did not reach."""
+        """Return a new run for the requests that the worker did not get to in this one."""
         speculation = SpeculativeRun(requests, self.barrier, self.on_end)
-        # Count it as a retry, so that it is queued ahead of runs with a later read barrier.
+        # Count the new run as a retry, because retries go to the front of the queue. It must not
+        # end up behind newer runs: when runs are merged, all use the read barrier of the last one.
         speculation.tries_count = 1
         return speculation
 
     def merge(self, earlier: SpeculativeRun) -> None:
-        """Add the requests of an earlier run, which this later barrier also covers."""
+        """Take over the requests of a run that was queued earlier.
+
+        This run's read barrier is the later one, so it is valid for those requests too.
+        """
         self.requests = [*earlier.requests, *self.requests]
         self.tries_count = max(self.tries_count, earlier.tries_count)
 
@@ -94,9 +103,10 @@ class SpeculativeRunner:
         has_sent_script: Callable[[bytes], bool],
         observer: ScriptObserver,
     ) -> None:
-        """``run`` queues a run in the scheduler, and ``forward`` sends requests to the primary.
+        """``run`` queues requests in the local scheduler. ``forward`` sends them to the primary.
 
-        ``has_sent_script`` checks whether the script with a SHA-1 was sent to the current primary.
+        ``has_sent_script`` takes a SHA-1, and returns whether this node has sent that script to the
+        current primary.
         """
         self._node = node
         self._cache = cache
@@ -111,9 +121,9 @@ class SpeculativeRunner:
         self._barrier_in_flight = False
         self._is_ready = False  # the local script worker is running
         self._is_starting = False  # the worker is starting
-        self._disabled_until_s = 0.0  # no speculation before this time
-        # The combinations of scripts that go straight to the primary, each with the time until
-        # which they do.
+        self._disabled_until_s = 0.0  # until then, all requests go straight to the primary
+        # For each set of scripts that has needed the primary: the time until which requests with
+        # that set are forwarded without being tried locally.
         self._forward_until_s: dict[_ScriptNames, float] = {}
 
     # ---- Any thread ----
@@ -159,8 +169,9 @@ class SpeculativeRunner:
                     return None
                 names.add(sha)
             elif spec.name in ("EVAL", "EVAL_RO"):
-                # EVAL makes the script available to EVALSHA on every node, so the primary must see
-                # it once.
+                # After EVAL, a client expects EVALSHA to work through any node. Other nodes forward
+                # unknown scripts to the primary, so forward this EVAL unless the primary has the
+                # script already.
                 sha = sha_of(argv[1])
                 if self._cache.get_replicated(sha) is None and not self._has_sent_script(sha):
                     return None
@@ -193,8 +204,8 @@ class SpeculativeRunner:
             is_ready = self._is_ready
             starts = barrier.error is None and not (is_ready or self._is_starting)
             self._is_starting |= starts
-        # Don't forward the requests after a failure, because the barrier has already waited for a
-        # primary in vain.
+        # If the read barrier has failed, it has already waited for a primary in vain. Fail the
+        # requests, because forwarding them would only make them wait again.
         if barrier.error is not None:
             for request in requests:
                 request.on_done(barrier.error, 0)
@@ -231,8 +242,9 @@ class SpeculativeRunner:
             request for number, request in enumerate(requests) if self._needs_primary(batch, number)
         ]:
             self._forward(for_primary)
-            # Rerun the other requests, although they only read. The batch's call statistics can't
-            # be split by request, and each call must be counted exactly once.
+            # The other requests only read, but run them again instead of answering them. The
+            # statistics of the scripts' calls are totals for the batch, so they include the
+            # forwarded requests, which the primary will count too.
             speculation.requests = [request for request in requests if request not in for_primary]
             if speculation.requests:
                 self._run(speculation)
@@ -242,7 +254,9 @@ class SpeculativeRunner:
     def _needs_primary(self, batch: ScriptBatch, number: int) -> bool:
         """Whether the request wrote, published, or called a script that this node lacks."""
         writes, messages = batch.writes[number], batch.messages[number]
-        # A read is among the writes if it found an expired key, which only the log can delete.
+        # Remember that these scripts need the primary, but only if they really write or publish.
+        # ``writes`` also has read commands that came across an expired key. The primary must delete
+        # that key, but the script's next run will probably not need the primary.
         if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
             self._skip_speculation(batch.requests[number])
         replies = batch.replies[number] or ()
@@ -254,9 +268,10 @@ class SpeculativeRunner:
         return bool(writes or messages or must_keep) or lacks_script
 
     def _skip_speculation(self, request: ScriptRequest) -> None:
-        """Forward requests with this combination of scripts straight to the primary for a while.
+        """For a while, forward requests that call the same scripts as this one without trying them.
 
-        If the combination has several scripts, each of them alone is still tried locally.
+        If this request calls several scripts, it is not known which of them needs the primary. So a
+        request that calls just one of them is still tried locally.
         """
         if names := self._scripts_called_by(request):
             with self._lock:

@@ -47,15 +47,15 @@ KeysByDatabase = Mapping[int, Sequence[bytes]]  # a key may come more than once
 
 
 class WorkerCacheSync:
-    """Sends the worker the scripts and rows that a batch needs and it does not have yet."""
+    """Works out which scripts and which data the script worker lacks for its next batch."""
 
     def __init__(self, machine: StoreMachine, cache: ScriptCache) -> None:
         self._machine = machine
         self._cache = cache
         self._shas: set[bytes] = set()  # the SHA-1 of each script that the worker has
         self._scripts_bytes = 0  # their total size
-        self._flushes_count = 0  # the script flushes that the worker has seen
-        self._rows: SentRows | None = None  # None: the worker has no rows
+        self._flushes_count = 0  # the script cache's count of flushes at the last batch
+        self._rows: SentRows | None = None  # what data the worker has; None if it has none
 
     def reset(self) -> None:
         """Forget everything sent, because a new worker has started."""
@@ -65,11 +65,10 @@ class WorkerCacheSync:
     def scripts_to_send(
         self, scripts: Mapping[bytes, bytes | None]
     ) -> tuple[bool, Mapping[bytes, bytes]]:
-        """Return whether the worker must drop all its scripts, and the code of the scripts that it
-        lacks.
+        """Return whether the worker must drop all its scripts, and the scripts that it lacks.
 
-        The returned scripts are recorded as sent. So call this only when the batch is certain to be
-        sent, and after all earlier SCRIPT LOADs and flushes are applied.
+        From now on the worker is assumed to have the returned scripts, so the caller must send
+        them. Call this only after all earlier SCRIPT LOAD and SCRIPT FLUSH commands are applied.
         """
         flushes_count = self._cache.flushes_count
         is_full = len(self._shas) > SCRIPTS_MAX or self._scripts_bytes > SCRIPTS_BYTES_MAX
@@ -89,7 +88,12 @@ class WorkerCacheSync:
     # ---- The caller holds the store lock ----
 
     def rows_to_send(self, declared_keys: KeysByDatabase) -> tuple[bytes, Sequence[Argv]]:
-        """Return which rows the worker must drop, and the changed and newly declared rows to send."""
+        """Return the update that the worker's copy of the data needs before a batch starts.
+
+        The first value says what the worker must drop: b"ALL", or only what scripts have
+        b"CHANGED". The second has the rows (keys and blocks) to send: those that have changed since
+        they were sent, and the batch's declared keys that the worker lacks.
+        """
         store, sent = self._machine.store, self._rows
         if sent is not None and sent.is_valid_for(store):
             return b"CHANGED", [*sent.changed_rows(), *sent.unsent_rows(declared_keys)]
@@ -99,7 +103,7 @@ class WorkerCacheSync:
         return b"ALL", [*sent.changed_rows(), *sent.unsent_rows(declared_keys)]
 
     def matches_read_version(self, read_version: ReadVersion) -> bool:
-        """Whether the store still has the state that a batch is running on."""
+        """Whether the store is unchanged since the running batch of scripts started."""
         store, sent = self._machine.store, self._rows
         assert sent is not None
         return store is sent.store and store.revision == read_version.revision
@@ -117,8 +121,8 @@ _ROW_OVERHEAD_BYTES: Final = 300
 # The limit on prefetched rows per query: they may be large, and may go unused.
 PREFETCH_BYTES_MAX: Final = 1024 * 1024
 
-# The length of a value's id. A block key starts with the id, and a pointer has it after its first
-# byte.
+# The length of the id of a value that is stored in blocks. The key of each block starts with this
+# id. The value's pointer, which refers to the blocks, is one byte followed by the id.
 _ID_BYTES: Final = 8
 _DATABASE_ARGS: Final = [b"%d" % number for number in range(DATABASES_MAX)]
 
@@ -139,7 +143,8 @@ class _BlockChangeTracker(ScriptWorkerRowTracker):
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        if keys and keys[0][:_ID_BYTES] in self.ids:  # all keys belong to the same value
+        # The keys are those of one value's blocks, so it is enough to check the first.
+        if keys and keys[0][:_ID_BYTES] in self.ids:
             super().touch_all(keys)
 
     def invalidate_all(self) -> None:
@@ -155,10 +160,14 @@ class SentRows:
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
-        self.level = store.cluster_level.level  # the cluster level determines how values are stored
+        # The cluster's feature level determines how values are stored, so the worker's copy is
+        # valid only as long as the level stays the same.
+        self.level = store.cluster_level.level
         self._size_bytes = 0
         self._keys: dict[int, ScriptWorkerRowTracker] = {}  # by database
-        self._databases: Sequence[int] = ()  # the last DATABASES row sent
+        # What the worker was last told about the databases: their count, then the numbers of the
+        # non-empty ones.
+        self._databases: Sequence[int] = ()
         self._blocks = _BlockChangeTracker()
         self._store_blocks: Blocks = store.keys.blocks
         self._libraries_version = 0
@@ -173,7 +182,9 @@ class SentRows:
     def is_valid_for(self, store: KeyValueStore) -> bool:
         """Whether the worker may keep its cached rows."""
         trackers = (*self._keys.values(), self._blocks)
-        # Count the tracked value ids too, because the ids of deleted values are never removed.
+        # The set of ids of the values that the worker knows only grows, even when values are
+        # deleted. Count it toward the size limit, so that it is eventually reset together with the
+        # worker's cache.
         ids_bytes = _ROW_OVERHEAD_BYTES * len(self._blocks.ids)
         return (
             store is self.store
@@ -214,7 +225,7 @@ class SentRows:
         return self._keys[number]
 
     def unsent_rows(self, declared_keys: KeysByDatabase) -> Iterator[Argv]:
-        """Yield the rows of the declared keys that the worker does not have yet."""
+        """Yield the stored form of each key that the batch declares and the worker lacks."""
         for number, keys in declared_keys.items():
             is_sent = self._tracker_for(number).sizes.__contains__
             yield from self._rows_with_directories(number, filterfalse(is_sent, keys))
@@ -246,7 +257,10 @@ class SentRows:
         raise ValueError
 
     def _key_access_row(self, what: bytes, number: int, key: bytes, *numbers: int) -> Argv:
-        """Return the answer for OBJECT IDLETIME or FREQ: a number, optionally followed by an error."""
+        """Answer the worker's query for OBJECT IDLETIME or OBJECT FREQ.
+
+        The answer is ``USES number``, or ``USES 0 error`` if the command must fail.
+        """
         key_access = self.store.context.local.key_access
         try:
             if what == b"FREQ":
@@ -257,11 +271,13 @@ class SentRows:
             return (b"USES", b"0", str(error).encode())
 
     def _existence_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
-        """Answer EXISTS: yield an ALIVE row that names the live keys, then the rows of the other
-        keys.
+        """Answer the worker's EXISTS query, which needs no values.
 
-        A prefetched key with a short value is sent as a full row even if it is alive, because a row
-        stays valid for later batches.
+        First yield an ALIVE row that names the keys that exist and have not expired. The other keys
+        are then sent as for a normal fetch.
+
+        A key in ``prefetch_keys`` is sent whole if its value is short. That costs little, and the
+        worker can keep a value for later batches, whereas ALIVE is valid for only one batch.
         """
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         alive = dict.fromkeys(filter(keyspace.is_alive, keys))
@@ -269,8 +285,8 @@ class SentRows:
             if keyspace.memory_usage(key) > EMBEDDED_BYTES_MAX:
                 alive[key] = None
         for key in alive:
-            # Track the key although its row is not sent. After a script deletes it, the worker is
-            # then told that it is missing, and need not ask again.
+            # Track changes to the key, although its value is not sent. If a script deletes the key,
+            # the next batch then tells the worker that it is gone, which saves a query.
             self._record_sent(tracker, key, 0)
         yield (b"ALIVE", *alive)
         rest = ([*filterfalse(alive.__contains__, each)] for each in (keys, prefetch_keys))
@@ -290,7 +306,7 @@ class SentRows:
                 yield from self._rows_with_directories(number, (key,))
 
     def _rows_with_directories(self, number: int, keys: Iterable[bytes]) -> Iterator[Argv]:
-        """Yield the keys' rows, and the directories of their collections."""
+        """Yield each key's stored form and, for a large collection, the index of its blocks."""
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         for key in keys:
             yield self._key_row(keyspace, tracker, key)
@@ -312,8 +328,8 @@ class SentRows:
     def _block_row(self, key: bytes) -> Argv:
         block = self._store_blocks.get(key)
         if block is None:
-            # Stop counting a deleted block. Otherwise all the jobs that ever passed through a queue
-            # would add up to the cache limit.
+            # The block was deleted, so subtract it from the size of the worker's cache. Otherwise a
+            # busy queue would reach the cache limit with blocks that are long gone.
             if (size_bytes := self._blocks.sizes.pop(key, None)) is not None:
                 self._size_bytes -= _ROW_OVERHEAD_BYTES + len(key) + size_bytes
             return (b"BLOCK", key)
@@ -321,7 +337,7 @@ class SentRows:
         return (b"BLOCK", key, block)
 
     def _directory_rows(self, pointer: bytes) -> Iterator[Argv]:
-        """Yield a collection's directory, and its first and last blocks."""
+        """Yield the index of a large collection's blocks, followed by its first and last block."""
         directory = self._store_blocks.directory(pointer)
         self._blocks.ids.add(pointer[1:])
         counts = struct.pack(f">{len(directory.counts)}I", *directory.counts)

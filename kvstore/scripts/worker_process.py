@@ -36,7 +36,8 @@ _FLUSH_ADVICE: Final = (
     "In 5 s a script can delete about 300,000 keys, or search a database of about a million. "
     "At such sizes, call SCAN from the client, and UNLINK each page"
 )
-# On a loaded machine, a script's wall time may be this multiple of its CPU limit.
+# A script's time limit counts CPU time. It is also killed once its wall-clock time exceeds this
+# multiple of the limit. The factor is generous, because a loaded machine may give it little CPU.
 _WALL_TIME_FACTOR: Final = 12
 # How long the worker may take to read a message and start the first script.
 START_S_MAX: Final = 60.0
@@ -161,7 +162,7 @@ class ScriptWorker:
                     else:
                         on_wait(0.0 if step == _NO_STEP else took_s)
                 if message:
-                    # Continues in ``ScriptScheduler._answer_query``.
+                    # The message is a query, which ``ScriptScheduler._answer_query`` answers.
                     self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
         except (PipeError, *MALFORMED_MESSAGE_ERRORS) as error:
             raise self._close_after_error(error) from None
@@ -237,7 +238,7 @@ def check_lupa() -> None:
 
 
 def main() -> None:
-    """Run script batches until the server closes the connection."""
+    """Run the script worker: execute batches of scripts until the server closes the connection."""
     from kvstore.scripts.runner import ScriptRunner, StepRefusedError
 
     # An upgrade may have replaced the program's files while the server was running, so check that
@@ -282,7 +283,8 @@ def _exit_on_hangup(sock_fd: int) -> None:
     """Exit when the server closes the connection, even in the middle of a script."""
     watch = select.poll()
     watch.register(sock_fd, select.POLLHUP)
-    while not watch.poll():  # macOS may also wake the poll for a message
+    # On macOS, an incoming message may also end the poll, with no event. Keep waiting then.
+    while not watch.poll():
         time.sleep(_POLL_S)
     os._exit(0)
 
@@ -293,7 +295,8 @@ def _set_resource_limits() -> None:
         resource.RLIMIT_AS: _ADDRESS_SPACE_BYTES,
         resource.RLIMIT_CORE: 0,
         resource.RLIMIT_FSIZE: 0,
-        # Allow only stdin. With a limit of 0, a poll would fail when it resumes after SIGSTOP.
+        # Allow only file descriptor 0, which stdin already uses, so that nothing new can be opened.
+        # A limit of 0 would make ``poll`` fail when the process resumes after SIGSTOP.
         resource.RLIMIT_NOFILE: 1,
         resource.RLIMIT_NPROC: 0,
     }

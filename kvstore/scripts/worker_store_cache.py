@@ -53,18 +53,21 @@ QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
 # The length of a collection's block key. The block keys of a long string have a different length.
 _BLOCK_KEY_BYTES: Final = 16
 
-# A command that misses more keys than this prefetches nothing, because its query is large already.
+# If a command needs more uncached keys than this, no further keys are prefetched with them, because
+# the query is large already.
 _PREFETCH_MISSES_MAX: Final = 10
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
 _SCALARS: Final = frozenset((bytes, int, type(None)))  # the types of most replies
 _PEEK_MAX: Final = 64  # queue elements to peek at after a pop
 _PREFETCH_BLOCKS_MAX: Final = 64
-_PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
+# To find N uncached blocks to prefetch, look at no more than this many times N blocks.
+_PREFETCH_WINDOW: Final = 10
 # The cost of one round trip, as the number of key names that can be fetched in the same time.
 _QUERY_COST: Final = 100
 _ALL_NAMES: Final = 2**62  # a cost so high that the server always sends all key names
-# A script reports progress to the server after this many deletions, which take about 5 ms. Keys
-# that SCAN returns after a deletion count too.
+# After this many deleted keys, which take about 5 ms, the worker tells the server that the script
+# is making progress and should not be interrupted. Once a script has deleted a key, the keys that
+# SCAN returns count too.
 DELETIONS_PER_REPORT: Final = 500
 
 
@@ -92,9 +95,10 @@ class WorkerState:
         return keys
 
     def limit_growth(self, headroom_bytes: int | None) -> None:
-        """Limit how many bytes the next scripts may create. None means no limit.
+        """Limit how many bytes of data the next batch of scripts may add. None means no limit.
 
-        The memory counters are reset to 0, so that they measure only the scripts' changes.
+        With a limit, the memory counters are reset to 0, so that they measure only what the batch
+        adds.
         """
         if headroom_bytes is None:
             self._blocks.memory_guard.bytes_max = 0
@@ -106,7 +110,7 @@ class WorkerState:
 
     @contextmanager
     def unlimited_growth(self) -> Iterator[None]:
-        """Lift the limit of ``limit_growth``, for a script with the flag ``allow-oom``."""
+        """Lift the limit on added data while a script with the flag ``allow-oom`` runs."""
         guard = self._blocks.memory_guard
         bytes_max, guard.bytes_max = guard.bytes_max, 0
         try:
@@ -122,7 +126,11 @@ class WorkerState:
             self.prefetcher.observe_reply(reply)
 
     def discard_changes(self, rows: Sequence[Argv]) -> None:
-        """Discard the scripts' changes, except in ``rows``, which are about to be loaded."""
+        """Drop what the previous batch's scripts have changed in this copy of the store.
+
+        The keys and blocks in ``rows`` are left alone, because the caller is about to overwrite
+        them with the server's version.
+        """
         resent: defaultdict[bytes, set[bytes]] = defaultdict(set)
         for row in rows:
             resent[row[0]].add(row[1])
@@ -153,7 +161,11 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
         return (self[number] for number in sorted({*self.numbers, *self._made}))
 
     def discard_changes(self, resent: defaultdict[bytes, set[bytes]]) -> None:
-        """Discard the scripts' changes, except in the ``resent`` keys of each database."""
+        """Drop the keys that scripts have changed, in all databases.
+
+        ``resent`` has, by database, the keys to leave alone because the server has just sent their
+        current version.
+        """
         self._made = {
             number: keys
             for number, keys in self._made.items()
@@ -162,15 +174,17 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
 
 
 class _ChangedRows(DirtyTracker[bytes]):
-    """The rows that the scripts of a batch have changed.
+    """Collects which keys or blocks the scripts of a batch have changed.
 
-    Unlike the store's tracker, it only collects keys: the worker saves nothing and has no clients
-    to notify.
+    It replaces the store's ``DirtyTracker``, which does more. The worker saves nothing to disk, and
+    has no clients to notify.
     """
 
     def touch(self, key: bytes) -> bool:
         self._keys[key] = None
-        return False  # False tells the caller not to count the row's size
+        # True would make the caller report the row's size for the next save, and the worker never
+        # saves.
+        return False
 
     def take(self) -> tuple[set[bytes], bool]:
         """Return and reset the keys of the changed rows, and whether the whole table was replaced."""
@@ -188,27 +202,35 @@ class WorkerBlocks(Blocks):
         super().__init__(BLOCK_TABLE)
         self.dirty = self._changed = _ChangedRows(Table.KEY, BLOCK_TABLE)
         self._query_server = query_server
-        # The positions in their directory of the blocks fetched last. If a command next reads an
-        # adjacent block, it is scanning, and gets a larger fetch. The range is never empty.
+        # The positions, within their collection, of the blocks that were fetched last. If the next
+        # missing block is adjacent to them, the command is scanning, and twice as many blocks are
+        # fetched. So the range must never be empty.
         self._last_fetched = range(-1, 0)
-        # The number of single-block fetches, by collection id.
+        # By collection id: how often a block was fetched out of sequence. The higher the count, the
+        # more blocks are prefetched with the next such fetch.
         self._fetch_counts: Counter[int] = Counter()
         self._created_ids: set[int] = set()  # collections that scripts have created
-        # Blocks whose changes were discarded. They are refetched to repair their collections'
-        # directories.
+        # Blocks that scripts have changed, and that must be fetched again. Dropping them is not
+        # enough, because the scripts have also changed their collection's index of blocks, and
+        # loading the server's block repairs that index.
         self._to_refetch: list[bytes] = []
-        # For each value whose size a script has asked for, by id: its true size minus its local
-        # ``memory_bytes``. The local counter tracks only the scripts' changes, so the sum of the
-        # two is the current size.
+        # For each value whose size a script has asked for, by id: the correction to add to its
+        # local ``memory_bytes`` to get its true size. The local counter alone is wrong, because it
+        # covers only what scripts have changed here.
         self._size_offsets: dict[int, int] = {}
-        # The boundary of each block as the server last sent it, by block key. When a block is
-        # deleted, its boundary is needed to find it in its directory.
+        # Each block's boundary (the lowest name that belongs in it), as the server last sent it.
+        # When the server reports a block as deleted, it sends no content, so this is how the block
+        # is found in its collection's sorted index.
         self._boundaries: dict[bytes, bytes] = {}
 
     # ---- Between batches ----
 
     def discard_changes(self, resent: set[bytes]) -> None:
-        """Discard the scripts' changes, except in the blocks that the server is about to resend."""
+        """Drop the blocks that scripts have changed, or mark them to be fetched again.
+
+        The blocks in ``resent`` are left alone, because the server has just sent their current
+        version.
+        """
         changed, _ = self._changed.take()
         made, self._created_ids = self._created_ids, set()
         for key in changed if self._size_offsets else ():
@@ -219,18 +241,23 @@ class WorkerBlocks(Blocks):
             if len(key) != _BLOCK_KEY_BYTES:
                 if rows := self._rows.get(number):
                     rows.blocks.pop(key, None)
-                    if not rows.blocks:  # the store may have given the id to another value
+                    # Forget the value's id together with its last block. A script may have taken
+                    # the id in a write that was never committed, and the store may then use it for
+                    # another value.
+                    if not rows.blocks:
                         del self._rows[number]
             elif number in made:
-                # The store may have given the id to another collection.
+                # A script has created this collection. If that write was never committed, the store
+                # may use the same id for another collection, so forget the collection entirely.
                 self._rows.pop(number, None)
             elif number in self._rows:
                 self._to_refetch.append(key)
 
     def refetch_discarded(self) -> None:
-        """Refetch the blocks that scripts have changed and that the server has not resent.
+        """Fetch the server's version of the blocks that scripts have changed only in this copy.
 
-        This happens when the scripts' writes were never applied to the store.
+        Normally the server sends changed blocks unasked. It does not if the scripts' writes were
+        never applied to the store, for example because the batch has to run again.
         """
         keys, self._to_refetch = self._to_refetch, []
         if not keys:
@@ -245,7 +272,7 @@ class WorkerBlocks(Blocks):
             self.load_row(*row)
 
     def load_row(self, kind: bytes, *args: bytes) -> None:
-        """Load a BLOCK or DIRECTORY row received from the server."""
+        """Load a BLOCK from the server, or a DIRECTORY: the index of a collection's blocks."""
         if kind == b"BLOCK":
             self._load_block(*args)
         else:
@@ -260,7 +287,7 @@ class WorkerBlocks(Blocks):
         rows = self._rows.get(number)
         if rows is None:
             if len(key) == _BLOCK_KEY_BYTES:
-                return  # no cached directory refers to the block
+                return  # the block's collection is not cached, so the block is not needed
             rows = self._rows[number] = ValueBlocks(number)
         if block is not None and block == rows.blocks.get(key):
             return
@@ -306,12 +333,11 @@ class WorkerBlocks(Blocks):
                     ] = block[0]
 
     def _keys_to_fetch(self, directory: BlockDirectory, at: int) -> Iterable[bytes]:
-        """Return the key of the block at position ``at``, and the keys of blocks to prefetch with
-        it.
+        """Return the keys of the blocks to fetch when the block at position ``at`` is not cached.
 
-        A sequential scan prefetches the next blocks. Random access prefetches more blocks with each
-        miss, because such scripts tend to need every block in the end, and a fetch costs as much as
-        a short script.
+        In a sequential scan, the following blocks are fetched with it, twice as many each time.
+        With random access, one more block is fetched with each miss in that collection. Such
+        scripts tend to need every block in the end, and one fetch takes as long as a short script.
         """
         keys, asked = directory.keys, self._last_fetched
         ahead = 2 * len(asked)
@@ -346,7 +372,9 @@ class WorkerBlocks(Blocks):
 
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         if directory.id in self._size_offsets:
-            self._fetch_missing(directory.keys[start:stop])  # their sizes must be subtracted below
+            # A script has asked for this collection's size. To keep it correct, the sizes of the
+            # removed blocks must be subtracted below, so fetch them first.
+            self._fetch_missing(directory.keys[start:stop])
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
             if (block := directory.blocks.pop(key, None)) is not None:
@@ -381,7 +409,8 @@ class WorkerBlocks(Blocks):
         if not is_pointer(part):
             return 0
         number = value_id_of(part[1:])
-        # A long string may have no cached blocks.
+        # A collection's index of blocks is fetched if needed. A long string has no such index, so
+        # ``rows`` is None if none of its blocks is cached.
         rows = self.directory(part) if is_collection_pointer(part) else self._rows.get(number)
         counted_bytes, blocks = (0, {}) if rows is None else (rows.memory_bytes, rows.blocks)
         if number not in self._size_offsets:
@@ -397,7 +426,7 @@ class WorkerBlocks(Blocks):
         return super().string_chunks(pointer)
 
     def _block_keys(self, part: bytes) -> Iterable[bytes]:
-        """Return the keys of all blocks that a stored value part refers to."""
+        """Return the keys of the blocks that ``part`` points to. Inline data has no blocks."""
         if is_collection_pointer(part):
             return self.directory(part).keys
         return self.chunk_keys(part) if is_pointer(part) else ()
@@ -441,35 +470,45 @@ class WorkerKeyspace(Keyspace):
         self._worker_blocks = blocks
         self._query_server = query_server
         self._prefetcher = prefetcher
-        # the database's number on the server; a script's SWAPDB changes it
+        # The number of the server's database from which this one fetches. It differs from
+        # ``number`` after a script's SWAPDB, which the server has not applied yet.
         self._server_database = number
         self._known: set[bytes] = set()  # keys whose value, or absence, is cached
-        # Whether all key names are cached. Keys outside ``_known`` then hold a placeholder.
+        # Whether the names of all keys have been fetched, as for KEYS. A key whose value has not
+        # been fetched is then in the table with a placeholder, and is not in ``_known``.
         self._has_names = False
-        # The cached names whose keys may have expired. Their rows must be fetched to find out.
+        # Of the keys that are known only by name, those that may have expired. They must be fetched
+        # to find out.
         self._expiry_candidates: set[bytes] = set()
-        # Keys that the server has reported as alive in this batch, without sending their rows. An
-        # entry is ignored once its key is in ``_known``. The value is the access pattern that
-        # prefetched the key, or None.
+        # Keys that the server has confirmed to exist during this batch, without sending their
+        # values. An entry no longer counts once its key is in ``_known``. Each key maps to the
+        # access pattern that predicted it, or to None if it was not prefetched.
         self._alive: dict[bytes, AccessPattern | None] = {}
-        # Whether a script of this batch has deleted a key that it had not written itself.
+        # Whether this batch has deleted a key that existed before the deleting request. Only then
+        # does SCAN count as progress, which lets a script run longer (see ``_count_progress``).
         self._has_deleted = False
-        # The SCAN cursor up to which pages have counted as progress in this batch.
+        # The furthest SCAN cursor that has counted as progress in this batch. Scanning the same
+        # keys again does not count.
         self._scanned_to = 0
         self._keys_until_report = DELETIONS_PER_REPORT
-        # The total cost of this batch's queries for DBSIZE, SCAN and RANDOMKEY. The unit is the
-        # time to fetch one key name.
+        # What this batch's queries for DBSIZE, SCAN and RANDOMKEY have cost so far, in units of the
+        # time to fetch one key name. Once that reaches the number of keys, the server sends all
+        # names instead.
         self._names_cost = 0
-        # Prefetched rows that no script has used yet, each with the pattern that predicted it.
+        # Prefetched keys that no script has used yet, each with the access pattern that predicted
+        # it and with its stored form. They are loaded on first use, so that the pattern can count
+        # its hits.
         self._prefetched: dict[bytes, tuple[AccessPattern, Argv]] = {}
-        self._record_hash = _no_hash  # the worker needs no state hash
+        # The store keeps a checksum of all its data. The worker's copy needs none.
+        self._record_hash = _no_hash
 
     # ---- Between batches ----
 
     def discard_changes(self, resent: set[bytes]) -> bool:
-        """Discard the scripts' changes, except in the keys that the server is about to resend.
+        """Drop the keys that scripts have changed, so that they are fetched again when needed.
 
-        Returns False if the whole keyspace must be replaced.
+        The keys in ``resent`` are left alone, because the server has just sent their current
+        version. Return False if the caller must drop this whole database instead.
         """
         changed, is_cleared = self._changed.take()
         if is_cleared or self._has_names:
@@ -481,7 +520,8 @@ class WorkerKeyspace(Keyspace):
         for key in changed - resent:
             self.load_row(key, ())
             self._known.discard(key)
-            # Drop the decoded collection too. Otherwise the key could be mistaken for a missing
+            # Also drop the key's cached, decoded collection. If the script deleted the key, that
+            # cache entry says "empty", and the next command would trust it instead of fetching the
             # key.
             self.blocks.open_keys.pop(key, None)
         return True
@@ -491,7 +531,8 @@ class WorkerKeyspace(Keyspace):
         self._known.add(key)
         self._prefetched.pop(key, None)
         if row == self._table.stored(key):
-            return  # the usual cause is that a script has made the same change here
+            # Nothing to do. Usually a script has made this change here before the store applied it.
+            return
         if row:
             self._store_row(*self._table.decode(key, *row))
         elif key in self._table:
@@ -510,8 +551,9 @@ class WorkerKeyspace(Keyspace):
             if key in known or (not needs_values and key in self._alive):
                 continue
             if self._has_names and key not in self._table:
-                # The key does not exist. Record that now, because the command may create the key,
-                # and a later fetch would undo that.
+                # All key names are cached and this one is not among them, so the key does not
+                # exist. Mark it as known now. Otherwise, if the command creates the key, a later
+                # access would fetch it and overwrite it with "missing".
                 self.load_row(key, ())
                 continue
             if key not in ahead:
@@ -533,11 +575,11 @@ class WorkerKeyspace(Keyspace):
             )
 
     def _with_listed_keys(self, missing: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the keys to fetch: ``missing``, and possibly all other keys that KEYS or SCAN
-        listed.
+        """Return ``missing``, and perhaps all other keys that KEYS or SCAN has listed.
 
-        The listed keys are added if one of them is in ``missing``. A script that reads one listed
-        key will probably read them all, and maybe in an unpredictable order.
+        The others are added if a key in ``missing`` came from such a listing. A script that reads
+        one listed key will probably read them all, and in an order that the prefetcher may not
+        predict.
         """
         if not any(key in self._alive and self._alive[key] is None for key in missing):
             return missing
@@ -577,7 +619,7 @@ class WorkerKeyspace(Keyspace):
                 self._worker_blocks.load_row(table, *row)
 
     def _load_fetched(self, key: bytes, row: Argv, ahead: Mapping[bytes, AccessPattern]) -> None:
-        """Load a fetched row, or set it aside if it was only prefetched."""
+        """Load a key from the server. If it was only prefetched, keep it aside until used."""
         if key in ahead:
             ahead[key].prefetched += 1
             self._prefetched[key] = ahead[key], row
@@ -585,7 +627,10 @@ class WorkerKeyspace(Keyspace):
             self.load_row(key, row)
 
     def peek_next_pops(self, name: str, argv: Argv) -> Iterator[Reply]:
-        """Yield what further pops would return, without affecting the hit and miss counters."""
+        """Yield the elements that further pops like ``argv`` would return, for prefetching.
+
+        Nothing is removed, and the counters of keyspace hits and misses are restored afterwards.
+        """
         key, context = argv[1], self.context
         if key not in self._known or not self.is_alive(key):
             return
@@ -602,17 +647,18 @@ class WorkerKeyspace(Keyspace):
         context.local.hits, context.local.misses = counters
 
     def _ask_about_names(self, *question: bytes) -> Argv | None:
-        """Ask the server a COUNT, PAGE or RANDOM question about the key names, and return the
-        answer.
+        """Have the server answer DBSIZE, SCAN or RANDOMKEY, or else fetch all key names.
 
-        Return None if all names are cached after the call, so that the caller can answer locally.
-        The server sends all names if there is no question, or once this batch's questions have cost
-        as much as sending all names. So a script that scans everything makes few round trips.
+        ``question`` starts with COUNT, PAGE or RANDOM. Return the server's answer, or None if all
+        names are cached now, so that the caller can work out the answer itself.
+
+        The server sends all names if ``question`` is empty, or once this batch's questions have
+        cost as much as sending them would. So a script that scans everything makes few round trips.
         """
         if self._has_names:
             return None
-        # Listing keys uses up the time for which other writes wait, and does not extend it. So
-        # report the next deletion at once.
+        # Other clients' writes wait only briefly for a script, unless it reports that it is
+        # deleting keys. Listing keys uses up that time, so report the very next deletion.
         self._keys_until_report = 0
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
         numbers = self.context.now_ms, self._server_database, self._names_cost
@@ -650,8 +696,8 @@ class WorkerKeyspace(Keyspace):
 
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         page, end = self._fetch_page(position, keys_min)
-        # Only the first pass of SCAN counts as progress, because an endless loop could scan
-        # forever.
+        # A script that scans and deletes may run longer, because it is making progress. Count each
+        # range of the cursor only once, or an endless loop of SCANs would never be interrupted.
         if self._has_deleted and position >= self._scanned_to:
             self._scanned_to = end or POSITIONS
             self._count_progress(len(page))
@@ -673,12 +719,11 @@ class WorkerKeyspace(Keyspace):
     def report_expired(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
         """Fetch all keys of a multi-key read in one query, and delete the expired ones.
 
-        They are deleted here because not every command calls ``get``, which would delete them
-        otherwise.
+        ``get`` deletes an expired key too, but some commands never call it.
         """
         keys = list(keys)
-        # This is KEYS or SCAN, which may list very many keys. Fetch only those that may have
-        # expired.
+        # Only names are needed, as for KEYS or SCAN, and all names are cached. There may be very
+        # many, so fetch only the keys that may have expired, and take the others as existing.
         if self._has_names and not needs_values:
             may_have_expired = self._expiry_candidates.__contains__
             self._alive.update(dict.fromkeys(filterfalse(may_have_expired, keys)))
@@ -719,17 +764,18 @@ class WorkerKeyspace(Keyspace):
             else:
                 is_older = self.version(key) < self.context.next_revision
                 self.delete(key)
-                # Only keys that existed before the request count as progress, because an endless
-                # loop could create and delete its own keys forever.
+                # Deleting keys counts as progress, which lets a script run longer. Count only keys
+                # that existed before the request, because an endless loop could create and delete
+                # its own keys forever.
                 if is_older:
                     self._count_deletion()
             count += 1
         return count
 
     def _delete_without_row(self, key: bytes) -> None:
-        """Delete a key that is known to be alive, without fetching its row.
+        """Delete a key that the server has confirmed to exist, without fetching its value.
 
-        Any cached blocks of its value stay until the server reports their deletion.
+        If blocks of the value are cached, they stay until the server reports their deletion.
         """
         if (walk := self._alive.pop(key)) is not None:
             walk.used += 1
@@ -745,10 +791,10 @@ class WorkerKeyspace(Keyspace):
         self._count_progress(1)
 
     def _count_progress(self, keys_count: int) -> None:
-        """Count deleted or scanned keys, and report progress to the server at regular intervals.
+        """Count deleted or scanned keys, and report them to the server at regular intervals.
 
-        A report lets the script run longer undisturbed (rule 8 in
-        ``kvstore/scripts/scheduler.py``).
+        The server then keeps other clients' writes and scripts waiting for longer, so that a script
+        which clears many keys need not start over (rule 8 in ``kvstore/scripts/scheduler.py``).
         """
         self._keys_until_report -= keys_count
         if self._keys_until_report <= 0:
@@ -770,8 +816,9 @@ class WorkerKeyspace(Keyspace):
             other._expiry_candidates,
             self._expiry_candidates,
         )
-        # Make the next question fetch all names. The server's answers would have to be corrected
-        # for the changed keys, and the swap has lost track of those.
+        # Make the next DBSIZE, SCAN or RANDOMKEY fetch all key names. Normally the server answers
+        # these, and the answer is corrected for the keys that scripts have changed here. After a
+        # swap it is no longer known which keys those are.
         self._names_cost = other._names_cost = _ALL_NAMES
         self._server_database, other._server_database = (
             other._server_database,

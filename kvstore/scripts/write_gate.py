@@ -10,12 +10,13 @@ from collections.abc import Callable
 
 
 class WriteGate:
-    """Defers proposals while closed, and submits them when it opens."""
+    """Holds other clients' writes back while scripts run, and proposes them afterwards."""
 
     def __init__(self, wake_loop: Callable[[], None]) -> None:
         self._wake_loop = wake_loop
-        # Read without the lock, so an open gate costs the fast path nothing. A proposal that slips
-        # through while the gate closes may cause a conflict, and the batch then reruns.
+        # Writers read this without the lock, so they pay nothing while the gate is open. A write
+        # may therefore slip through just as the gate closes. That is safe: at worst the scripts run
+        # again.
         self.is_closed = False
         self._lock = threading.Lock()
         self._deferred: list[Callable[[], None]] = []
@@ -28,8 +29,9 @@ class WriteGate:
             return self.is_closed
 
     def holds_back_loop(self) -> bool:
-        """Whether the event loop must hold back its queued writes. If so, ``open`` will wake the
-        loop.
+        """Whether the gate is closed, so that the event loop must hold its queued writes back.
+
+        If so, ``open`` will wake the loop.
         """
         if not self.is_closed:
             return False
