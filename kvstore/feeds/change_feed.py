@@ -49,7 +49,8 @@ log = logging.getLogger(__name__)
 CHANGE_OVERHEAD_BYTES: Final = 200
 # A longer value is left out of a change message. The watcher can fetch it with GET.
 WATCHED_VALUE_BYTES_MAX: Final = 1024 * 1024
-# If a database with more keys is flushed, watchers must reload everything.
+# A flush or swap of a database is reported key by key, up to this many keys. Beyond that, the
+# history restarts, and watchers must reload everything.
 EMPTIED_MAX: Final = 10_000
 PROGRESS_INTERVAL_S: Final = 5.0  # the time between progress notifications
 # How long a stopping node waits for the final progress notifications to be sent.
@@ -126,11 +127,13 @@ class ChangeFeed(ApplyObserver):
         self._recent = RecentChanges(machine.store.revision, recent_bytes_max)
         # Changed by ``change-feed`` alone, which may therefore read it without the lock.
         self._index: defaultdict[int, WatchIndex[Watcher]] = defaultdict(WatchIndex)
-        # The changes to watched keys since the last dispatch. None means that the list has
-        # overflowed, and that the watchers must catch up from ``_recent``.
+        # The changes to watched keys that have not been sent yet. None means that this list was
+        # dropped, because it grew too long or the history was restarted. All watchers must then
+        # catch up from ``_recent``.
         self._pending: list[tuple[int, Item]] | None = []
         self._is_running = False
-        # Watchers to add to the index, or to remove if closed. Any thread may append.
+        # Watchers that have just been added or closed. Any thread may append, and the thread
+        # ``change-feed`` then adds them to ``_index`` or removes them from it.
         self._index_updates: deque[Watcher] = deque()
         # Set by ``send_final_progress``, which waits for this event. Guarded by the lock.
         self._final_progress: threading.Event | None = None
@@ -140,7 +143,8 @@ class ChangeFeed(ApplyObserver):
         # the keys that the current write has changed
         self._touched: dict[tuple[int, bytes], None] = {}
         self._emptied: set[int] = set()
-        self._has_overflowed = False  # too many keys were flushed to report them
+        # Whether the current write has flushed more keys than can be reported one by one.
+        self._has_overflowed = False
         # ---- Thread change-feed ----
         self._watchers: dict[Watcher, None] = {}
         self._behind: dict[Watcher, None] = {}
@@ -156,11 +160,11 @@ class ChangeFeed(ApplyObserver):
         self._recent.bytes_max = recent_bytes_max
 
     def start_revision(self, since: int | None) -> int:
-        """Validate and return the revision after which a watcher starts. None means the current
-        one.
+        """Return the revision after which a new watcher starts, given the client's SINCE argument.
 
-        The caller must have passed a read barrier. Raises ChangesGoneError if the history does not
-        cover the revision.
+        None gives the current revision. 0, which asks for all current values first, is returned as
+        it is. Any other revision must be within the history, or ChangesGoneError is raised. The
+        caller must have passed a read barrier.
         """
         with self._lock:
             if since is None:
@@ -172,8 +176,8 @@ class ChangeFeed(ApplyObserver):
     def initial_snapshot(self, watcher: Watcher, revision: int, now_ms: int) -> Iterator[bytes]:
         """Yield messages with the current values of the watched keys.
 
-        Keys that have changed after ``revision`` are left out, because the watcher gets those as
-        changes.
+        A key that has changed after ``revision`` is left out. The watcher's stream of changes
+        starts at that revision, and will bring the key.
         """
         machine, number = self._machine, watcher.database
         names = [*watcher.patterns]
@@ -235,9 +239,10 @@ class ChangeFeed(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        """Whether this node must record changes.
+        """Whether this node must record changes, which it must once any client has used FOLLOW.
 
-        The replicated state decides that, so all nodes begin their history at the same command.
+        That fact is part of the replicated state, so all nodes begin their history at the same
+        command.
         """
         if self._machine.store.keeps_changes and not self._keeps_changes:
             self._keeps_changes = True
@@ -260,8 +265,9 @@ class ChangeFeed(ApplyObserver):
     def on_write_end(self) -> None:
         if not (self._touched or self._emptied):
             return
-        # Also record the keys that these databases have now. SWAPDB or later commands may have
-        # filled them.
+        # The keys that a flushed or swapped database had before are recorded already. Also record
+        # the keys that it has now, which SWAPDB or a later command of the same transaction has put
+        # there.
         for number in [*self._emptied]:
             self._record_database_flush(number, self._machine.store.databases[number])
         touched, emptied, has_overflowed = self._touched, self._emptied, self._has_overflowed
@@ -281,7 +287,9 @@ class ChangeFeed(ApplyObserver):
         if not self._keeps_changes:
             return
         revision = self._machine.store.revision
-        # The revision may have been advanced by a write that no watcher can see.
+        # Some writes increment the revision without changing any key that a watcher could see.
+        # Extend the history to the current revision anyway, so that watchers can start or resume
+        # from it.
         if revision > self._recent.end:
             with self._lock:
                 self._recent.end = revision
@@ -308,8 +316,10 @@ class ChangeFeed(ApplyObserver):
             row = keys.row(key)
             if row is None:
                 changes.append((number, key, revision, DELETED_TYPE, None))
-            # Report only keys whose version has changed, which excludes the activity of stream
-            # consumers. After SWAPDB, report all keys, because they keep their versions.
+            # Skip a key whose version is unchanged. For example, XREADGROUP modifies a stream's
+            # consumer group but not the stream's version, and watchers are not told of that. SWAPDB
+            # changes no versions either, but it does replace the values, so report all keys of a
+            # swapped database.
             elif row[1] > before or number in emptied:
                 kind, value = _type_and_value(keys, row[3])
                 changes.append((number, key, row[1], kind, value))
@@ -328,8 +338,9 @@ class ChangeFeed(ApplyObserver):
     def _enqueue_change_locked(self, revision: int, item: Item) -> None:
         if self._pending is not None:
             self._pending.append((revision, item))
-            # If the history has dropped the oldest pending change, drop the list too, so that it
-            # can't grow without limit.
+            # If the sending thread is so far behind that the history has dropped the oldest unsent
+            # change, drop the whole list, or it could grow without limit. The watchers then catch
+            # up from the history if they can.
             if self._pending[0][0] <= self._recent.begin:
                 self._pending = None
 
@@ -389,7 +400,7 @@ class ChangeFeed(ApplyObserver):
             self._behind.pop(watcher, None)
 
     def _mark_watcher_lagging(self, watcher: Watcher, revision: int) -> None:
-        """Mark a watcher as behind, having received everything up to ``revision``."""
+        """Mark a watcher as lagging. It gets the changes after ``revision`` from the history."""
         if not watcher.is_behind:
             watcher.is_behind, watcher.revision = True, revision
             self._behind[watcher] = None
@@ -427,7 +438,9 @@ class ChangeFeed(ApplyObserver):
         size_bytes = 0
         has_all = len(items) < PAGE_ITEMS
         for last, item in items:
-            if last > self._end:  # this change is still in ``_pending``, and is sent from there
+            # The watcher has caught up. This change is newer than the current round of sending, so
+            # the next round sends it from ``_pending``.
+            if last > self._end:
                 has_all = True
                 break
             if size_bytes > PAGE_BYTES:

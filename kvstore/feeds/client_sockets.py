@@ -64,11 +64,10 @@ def reset_on_close(sock: socket.socket) -> None:
 
 
 def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
-    """Return how many bytes, up to the end of a reply, have certainly not reached the client's
-    host.
+    """Return how many bytes the client's host must at least still receive to have a whole reply.
 
-    ``later_bytes`` is how much was sent after the reply. The result is infinite if the socket is
-    closed.
+    ``later_bytes`` is how much was written to the socket after that reply. The result is infinite
+    if the socket is closed.
     """
     try:
         return max(0, _unacked_bytes(sock) - _later_bytes_in_kernel(sock, later_bytes))
@@ -79,14 +78,14 @@ def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     """Whether the client's host has acknowledged a reply. On a Unix socket: whether it was read.
 
-    ``later_bytes`` is how much was sent after the reply. In doubt the answer is True: if the
-    kernel's counters can't tell the reply from the later output, or if the kernel has no such
-    counters.
+    ``later_bytes`` is how much was written to the socket after that reply. If the kernel can't
+    tell, the answer is True. That happens if it does not count unacknowledged bytes, or if the
+    bytes that it counts might all belong to the later output.
     """
     if bytes_in_transit(sock, later_bytes):
         return False
-    # A Unix socket's queue is also emptied when the client closes it, which does not mean that the
-    # reply was read.
+    # The send queue is empty. On a Unix socket that also happens when the client closes without
+    # reading, so a closed peer does not prove that the reply was read.
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
@@ -131,22 +130,26 @@ def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> 
     # On a Unix socket, unlike TCP, a reset does mean that the last output is unread.
     if sock.family == socket.AF_UNIX:
         return was_reset and not later_bytes
-    # A missing acknowledgment proves the loss if there was no reset. It also does if the host had
-    # stopped answering before its reset, because then no acknowledgment was merely delayed.
+    # Without a TCP reset, a reply that the client's host has not acknowledged is lost. The same
+    # holds if the host had stopped answering before it sent the reset, because the acknowledgment
+    # can't then have been merely delayed.
     if not was_reset or unanswered_count(sock):
         return not has_arrived(sock, later_bytes)
-    # A reset acknowledges nothing, and may overtake a delayed acknowledgment. Some libraries close
-    # every connection with a reset. So the reply is certainly lost only if part of it was never
-    # transmitted.
+    # After a reset, a missing acknowledgment proves nothing. The client may have read the reply and
+    # closed with a reset, as some libraries always do, before its host sent the delayed ACK. So the
+    # reply is certainly lost only if part of it never left this host.
     return IS_LINUX and _ioctl(sock, _SIOCOUTQNSD) > _later_bytes_in_kernel(sock, later_bytes)
 
 
 def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
     """Return the most that ``later_bytes`` of output can add to the kernel's count of queued bytes."""
-    if sock.family == socket.AF_UNIX:  # Unix sockets count whole buffers, so there is no bound
+    # For a Unix socket the kernel counts the memory of its buffers, and not the bytes in them. So
+    # any later output could account for the whole count.
+    if sock.family == socket.AF_UNIX:
         return math.inf if later_bytes else 0
-    # Allow for TLS overhead, unless the host has stopped answering. A generous bound makes a reply
-    # count as arrived, which would lose the job of a worker that is gone.
+    # TLS makes the output larger by an unknown amount, so assume the worst case. But don't if the
+    # client's host has stopped answering. A high estimate makes the reply count as arrived, and a
+    # job that was popped for a dead worker would then be lost.
     is_in_doubt = later_bytes and isinstance(sock, TlsSocket) and not is_silent(sock)
     expansion = _TLS_EXPANSION_MAX if is_in_doubt else 1
     return later_bytes * expansion + 1  # a FIN counts as a byte
@@ -172,11 +175,10 @@ def _ioctl(sock: socket.socket, request: int) -> int:
 
 
 def _zero_unless_closed(error: OSError) -> int:
-    """Handle a failed query for queued bytes: raise if the socket is closed, and otherwise return
-    0.
+    """Handle a failed query for a socket's queued bytes: return 0, or raise if it is closed.
 
-    So a kernel without the counter reports everything as arrived. Any other result would make every
-    popped element count as undelivered, and be delivered again.
+    So on a kernel that does not support the query, every reply counts as arrived. Otherwise every
+    element of a blocking pop would count as undelivered, and be delivered again.
     """
     if error.errno == errno.EBADF:
         raise error

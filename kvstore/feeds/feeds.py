@@ -48,7 +48,7 @@ class Feeds(ApplyObserver):
         self.pubsub = PubSub(lock)
         self.handover = SubscriberHandover(node, machine, self.pubsub, lock, recent_bytes_max)
         self._clock = node.clock
-        self._deferred_count = 0  # the number of messages deferred since the last flush
+        self._deferred_count = 0  # the published messages that wait for the next flush
         self._delay_s = 0.0  # how long the next message waits for others to share its flush
         self._next_flush_s = 0.0  # the earliest time for a flush
         self._after_flush: list[Callable[[], None]] = []
@@ -57,8 +57,9 @@ class Feeds(ApplyObserver):
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
         machine.add_observer(self)
-        # Installing a snapshot may change which classes of keyspace events are published. This hook
-        # disconnects the subscribers of the old classes, and ``on_applied`` those of the new ones.
+        # A snapshot has no keyspace events, so their subscribers are disconnected when one is
+        # installed. The snapshot may also change notify-keyspace-events. This hook runs while the
+        # old setting still applies, and ``on_applied`` does the same under the new setting.
         machine.local.system_key_hooks.add(self.disconnect_event_subscribers)
 
     def publish(self, argv: Argv, *, defer: bool = False) -> int:
@@ -86,8 +87,9 @@ class Feeds(ApplyObserver):
     ) -> None:
         """Deliver a message that was published on another node.
 
-        ``source`` and ``number`` identify it in the message backlog. They are empty below cluster
-        level 11.
+        ``source`` identifies the publishing process, and ``number`` counts its messages. They are
+        used to replay the message to a subscriber that moves here from a stopping node. Both are
+        empty until the cluster has reached feature level 11.
         """
         record = None
         if source and self.handover.is_recording:
@@ -134,16 +136,14 @@ class Feeds(ApplyObserver):
             call()
 
     def drain(self) -> None:
-        """Before this node stops, wait briefly until published messages have been sent to all
-        peers.
-        """
+        """Before this node stops, wait briefly until published messages are sent to all peers."""
         never = threading.Event()
         deadline_s = self._clock.now_s() + DRAIN_S_MAX
         while self._node.internal.has_unsent_messages and self._clock.now_s() < deadline_s:
             self._clock.wait_until(self._clock.now_s() + _DRAIN_POLL_S, never.wait)
 
     def set_keyspace_events(self, classes: str) -> None:
-        """Publish events of these classes from now on: ``--notify-keyspace-events``."""
+        """Apply ``notify-keyspace-events``: from now on, publish the events of these classes."""
         self._machine.local.set_subscribed(self, bool(classes))
         self._machine.local.event_classes = classes
 
@@ -173,6 +173,6 @@ class Feeds(ApplyObserver):
                         event = SubscriptionKind.CHANNEL, channel, message
                         record = self._recorder(LOG, index, event)
                         self.pubsub.publish(channel, message, forward=record, defer=True)
-            # Flush only once, so that each subscriber costs one system call even if many keys have
-            # expired.
+            # Flush after the loop, and not after each event. Each subscriber then costs one system
+            # call, even if many keys have expired.
             self.pubsub.flush()

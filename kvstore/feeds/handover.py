@@ -38,13 +38,17 @@ from kvstore.version import STOPPING_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-MARKER_MESSAGE: Final = b"MARKER"  # the app message's type
-# How long a backlog is kept. A client searches for another node for this long by default.
+# The type of the message by which a node tells the others that it has started to keep Pub/Sub
+# messages for the subscribers of a stopping node.
+MARKER_MESSAGE: Final = b"MARKER"
+# How long a node keeps messages for the subscribers of a stopping node. By default, a client gives
+# up its search for another node after the same time.
 BACKLOG_S: Final = FAILOVER_TIMEOUT_S
 CATCH_UP_S_MAX: Final = 2.0
 _CATCH_UP_POLL_S: Final = 0.005
-# Clients older than 0.10.0 read the RESUME code as an interrupted batch, and so treat it as a
-# connection failure.
+# The last message to a subscriber of a stopping node, with its ticket in place of %b. Clients older
+# than 0.10.0 know nothing of tickets. They know the error code RESUME from interrupted pipelines,
+# and treat it as a failed connection.
 _TICKET_REPLY: Final = (
     b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere, after ONCE FROM %b\r\n"
 )
@@ -52,14 +56,18 @@ TICKET_PREFIX: Final = b"ticket/"
 
 
 class Ticket(NamedTuple):
-    """What a subscriber needs to continue at another node. It grants no permission."""
+    """What a subscriber of a stopping node shows to another node, to continue without a gap.
 
-    stop_id: bytes  # the boot id of the node that has stopped
+    It lists the subscriptions, and how far the subscriber has got in each publisher's messages. It
+    is not a credential, and grants no permission.
+    """
+
+    stop_id: bytes  # identifies the process of the stopping node: its boot id
     position: Position
     subscriptions: Sequence[Subscription]
 
     def encode(self) -> bytes:
-        """Encode the ticket as one word without spaces, so that it fits into an error reply."""
+        """Encode the ticket as text without spaces, so that it can be part of an error reply."""
         position = b",".join(b"%b=%d" % each for each in self.position.items())
         names = b",".join(kind.value + b":" + b64encode(name) for kind, name in self.subscriptions)
         return TICKET_PREFIX + b";".join((self.stop_id, position, names))
@@ -82,16 +90,16 @@ class Ticket(NamedTuple):
 
 @dataclass(eq=False)
 class _Stop:
-    """What this node knows of one planned stop."""
+    """The messages that this node keeps because a node is stopping, and who else keeps them."""
 
     backlog: MessageBacklog
-    # The log index in each member's marker. That member's backlog has the keyspace events of all
-    # later entries.
+    # The members that have announced that they keep messages for this stop. Each maps to a log
+    # index: that member keeps the keyspace events of all later entries.
     markers: dict[MemberId, int] = field(default_factory=dict)
 
 
 class SubscriberHandover:
-    """Numbers this node's messages, keeps the backlogs, and issues and redeems tickets."""
+    """Moves subscribers from a stopping node to another node, with no message lost or repeated."""
 
     def __init__(
         self,
@@ -103,15 +111,15 @@ class SubscriberHandover:
     ) -> None:
         """``lock`` must be the lock that ``pubsub`` uses."""
         self._node, self._machine, self._pubsub, self._lock = node, machine, pubsub, lock
-        # The size limit of each backlog. The backlogs of concurrent stops share their message
-        # objects.
+        # The most bytes of messages to keep for one stopping node. If several nodes stop at once,
+        # their backlogs refer to the same message objects, so the memory does not add up.
         self.bytes_max = bytes_max
         self._source = node.boot_id.encode()
         self._published_count = 0
         self._stops: dict[bytes, _Stop] = {}
-        # The last log entry whose keyspace events this node has begun to publish. The machine's
-        # ``notified_index`` is the last entry whose events are all published. That index may be the
-        # higher one, because it also advances while there are no events.
+        # The last log entry whose keyspace events this node has begun to publish. While this is
+        # above the machine's ``notified_index``, the publishing is still under way. It may also be
+        # below, because it is not kept current while keyspace events are turned off.
         self._started_index = 0
 
     @property
@@ -129,8 +137,9 @@ class SubscriberHandover:
         """Send a message that was published here to the other nodes."""
         kind, channel, payload = message
         args = [kind.value, channel, payload]
-        # Number the message if the cluster level allows it. A known stop proves that level, even if
-        # this node has not applied the level's entry yet.
+        # Add this process's id and a sequence number, but only if all members are new enough to
+        # understand them. If a stop has been announced they are, even if this node has not yet
+        # applied the entry that raises the cluster level.
         if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
             self._published_count += 1
             args += self._source, b"%d" % self._published_count
@@ -145,7 +154,8 @@ class SubscriberHandover:
     def begin_events(self, *, is_snapshot: bool) -> None:
         """Record that the keyspace events of newly applied entries are about to be published.
 
-        A snapshot skips entries, so it leaves a gap in the events of each backlog.
+        A snapshot skips entries, whose events are never published here. So each backlog then drops
+        its keyspace events and starts anew, and refuses subscribers that need earlier ones.
         """
         with self._lock:
             self._started_index = self._machine.started_index
@@ -157,9 +167,11 @@ class SubscriberHandover:
     def on_marker(
         self, stop_id: bytes, member_id: bytes, source: bytes, number: bytes, log_index: bytes
     ) -> None:
-        """Handle another node's marker for a planned stop.
+        """Handle another node's announcement that it now keeps messages for a stopping node.
 
-        ``number`` is how many messages that node had published when it sent the marker.
+        ``stop_id`` identifies the stopping node. ``source`` identifies the sender's process, which
+        had published ``number`` messages by then. The sender keeps the keyspace events after
+        ``log_index``.
         """
         with self._lock:
             stop = self._stop_locked(stop_id)
@@ -167,9 +179,10 @@ class SubscriberHandover:
             stop.markers[member_id.decode()] = int(log_index)
 
     def _stop_locked(self, stop_id: bytes) -> _Stop:
-        """Return the record of a planned stop.
+        """Return the record for a node that is stopping, and create it if this is the first news.
 
-        If this is the first news of that stop, start a backlog and broadcast this node's marker.
+        From then on, this node keeps all Pub/Sub messages for that node's subscribers. It announces
+        this to the other nodes with a MARKER message.
         """
         if (stop := self._stops.get(stop_id)) is None:
             node, count = self._node, self._published_count
@@ -190,10 +203,10 @@ class SubscriberHandover:
         return self._machine.store.cluster_level.level >= STOPPING_LEVEL
 
     def prepare(self) -> bool:
-        """Ask all nodes to start their backlogs. Return whether they have, so that ``release`` is
-        safe.
+        """Ask all nodes to keep Pub/Sub messages, because this node is about to stop.
 
-        Call this repeatedly until it returns True.
+        Call this repeatedly until it returns True. All running nodes then keep every message that
+        this node has not delivered yet, so ``release`` can send the subscribers away.
         """
         peers = self._node.peers
         peers.expect_commits()
@@ -204,12 +217,15 @@ class SubscriberHandover:
             return has_all and self._machine.notified_index >= max(markers.values(), default=0)
 
     def release(self, subscriber: Subscriber) -> bool:
-        """Send a subscriber its ticket as the last message. Return False if this must be retried."""
+        """Send a subscriber its last message: a ticket with which it can continue at another node.
+
+        Return False if that is not possible at the moment, and must be tried again.
+        """
 
         def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
             index = self._machine.notified_index
-            # An entry's events are only partly published, and a position can't point inside an
-            # entry.
+            # This node is in the middle of publishing keyspace events, so try again later. A ticket
+            # can only say that the subscriber has all events of a log entry, and not some of them.
             if index < self._started_index:
                 return b""
             position = self._stop_locked(self._source).backlog.position(index)
@@ -220,7 +236,11 @@ class SubscriberHandover:
     # ---- On the next node ----
 
     def catch_up(self, ticket: Ticket) -> None:
-        """Wait until this node has reached the ticket's position. Raises ChangesGoneError."""
+        """Wait until this node has received every message that the ticket's holder has already got.
+
+        Raises ChangesGoneError if that takes too long, or if this node keeps no messages for the
+        ticket.
+        """
         clock, never = self._node.clock, threading.Event()
         deadline_s = clock.now_s() + CATCH_UP_S_MAX
         while True:
@@ -234,9 +254,10 @@ class SubscriberHandover:
             clock.wait_until(clock.now_s() + _CATCH_UP_POLL_S, never.wait)
 
     def redeem(self, subscriber: Subscriber, ticket: Ticket) -> None:
-        """Subscribe a client from its ticket, and push OK and the messages that it has missed.
+        """Restore the subscriptions of a client that has come from a stopping node with a ticket.
 
-        Call ``catch_up`` first. Raises a KVError.
+        The client gets OK, and then the messages that it has missed. Call ``catch_up`` first.
+        Raises a KVError.
         """
 
         def missed() -> list[Message]:

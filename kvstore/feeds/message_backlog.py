@@ -20,14 +20,15 @@ from typing import Final, NamedTuple
 
 from kvstore.feeds.pubsub import Message
 
-LOG: Final = b"log"  # the source of keyspace events
+# Messages are kept by publisher. Keyspace events have no publishing process, and use this name.
+LOG: Final = b"log"
 MESSAGE_OVERHEAD_BYTES: Final = 300
 
 Position = Mapping[bytes, int]
 
 
 class _Record(NamedTuple):
-    """A message in the backlog."""
+    """A kept Pub/Sub message, with its number in its publisher's sequence."""
 
     arrival: int  # orders the messages of all sources by their arrival at this node
     number: int
@@ -35,7 +36,7 @@ class _Record(NamedTuple):
 
 
 class _Source:
-    """The backlog of one source. It is complete for the numbers with ``floor < number <= last``."""
+    """The kept messages of one publisher: all those with ``floor < number <= last``."""
 
     def __init__(self, floor: int) -> None:
         self.floor = self.last = floor
@@ -43,18 +44,21 @@ class _Source:
 
 
 class MessageBacklog:
-    """The messages since a node has announced its stop. The oldest are dropped at a size limit."""
+    """The Pub/Sub messages that this node has received since a node announced that it will stop.
+
+    They are replayed to that node's subscribers. The oldest are dropped at a size limit.
+    """
 
     def __init__(self, bytes_max: int, log_index: int) -> None:
-        """The backlog's keyspace events begin after the entry ``log_index``."""
+        """Start empty. Keyspace events are kept for the log entries after ``log_index``."""
         self._bytes_max, self._size_bytes, self._arrivals = bytes_max, 0, 0
         self._sources = {LOG: _Source(log_index)}
 
     def mark(self, name: bytes, number: int) -> None:
-        """Record that a source has sent all its messages up to this number.
+        """Record that the publisher ``name`` has sent all its messages up to this number.
 
-        If that is not the last number received, there is a gap, and the source's backlog restarts
-        empty.
+        If the last message received from it has another number, messages were lost. Its kept
+        messages are then dropped, so that no subscriber gets a replay with a gap.
         """
         source = self._sources.get(name)
         if source is None:
@@ -64,7 +68,7 @@ class MessageBacklog:
             self._sources[name] = _Source(max(number, source.last))
 
     def add(self, name: bytes, number: int, message: Message) -> None:
-        """Keep a source's next message."""
+        """Keep the next message of the publisher ``name``. Old messages may be dropped for it."""
         if name != LOG:
             self.mark(name, number - 1)
         source = self._sources[name]
@@ -81,13 +85,18 @@ class MessageBacklog:
             self._size_bytes -= _size_bytes(dropped)
 
     def position(self, log_index: int) -> Position:
-        """Return this node's position, given that it has published the events up to ``log_index``."""
+        """Return, for each publisher, the number of the last message that this node has delivered.
+
+        For keyspace events that is ``log_index``, the last entry whose events the caller has
+        published.
+        """
         return {name: source.last for name, source in self._sources.items()} | {LOG: log_index}
 
     def since(self, position: Position) -> list[Message] | None:
-        """Return the messages after ``position`` in order of arrival, or None if any is missing.
+        """Return the messages that a subscriber at ``position`` has not got, in order of arrival.
 
-        This node must have reached the position.
+        ``position`` has the number of the subscriber's last message from each publisher. This node
+        must have received at least that much. Return None if any later message is not kept here.
         """
         tails = []
         for name, source in self._sources.items():

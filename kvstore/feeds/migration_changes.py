@@ -19,8 +19,9 @@ from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 
 IDLE_TIMEOUT_S: Final = 60.0  # tracking stops after this long without a poll
 NAMES_MAX: Final = 1_000_000  # the most keys to track, which takes about 200 MB
-# If a flush or swap affects more keys than this, tracking restarts, and the migration tool compares
-# all keys again. Recording them all would stall the node.
+# If FLUSHDB, FLUSHALL or SWAPDB affects more keys than this, they are not recorded, because that
+# would stall the node. Tracking starts anew instead, which makes the migration tool compare all
+# keys again.
 EMPTIED_NAMES_MAX: Final = 50_000
 
 
@@ -72,7 +73,9 @@ class ChangedKeys(ApplyObserver):
         for key in keys:
             revisions[key] = revision
             revisions.move_to_end(key)
-        while len(revisions) > NAMES_MAX:  # drop the oldest, which were reported long ago
+        # Drop the oldest changes, which the tool has normally fetched long ago. Raising ``_since``
+        # tells it if it has not.
+        while len(revisions) > NAMES_MAX:
             _, self._since = revisions.popitem(last=False)
 
     # ---- ``ApplyObserver`` ----
@@ -92,8 +95,8 @@ class ChangedKeys(ApplyObserver):
             return
         if sum(map(len, touched.emptied.values())) > EMPTIED_NAMES_MAX:
             self._reset()
-        # Record the keys of all emptied databases, because SWAPDB may have moved another database's
-        # keys into database 0.
+        # Database 0 was flushed or swapped. Record the former keys of every database involved,
+        # because after SWAPDB the other database's keys are in database 0.
         else:
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 

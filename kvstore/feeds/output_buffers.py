@@ -37,7 +37,8 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 REPLIES_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
-# Longer replies are sent in chunks of this size. Shorter ones don't count toward the limit.
+# A reply longer than this is sent in chunks of this size. Only such replies count toward
+# REPLIES_WAITING_BYTES_MAX.
 CHUNK_BYTES: Final = 64 * 1024
 # A client that accepts no chunk for this long counts as not reading.
 IDLE_S: Final = 5.0
@@ -169,18 +170,19 @@ class ReplySender:
         self._waiting: set[_PendingSend] = set()
         # The total size of the replies being sent. A shared buffer counts once for each client.
         self._bytes = 0
-        # The total size of the requests that were read ahead while replies wait (see
-        # ``DuplexSocket``).
+        # The total size of the requests that are buffered for clients that keep sending without
+        # reading their replies (see ``DuplexSocket``).
         self.requests_bytes = 0
         self.traffic = traffic or Traffic()
         # The buffers with unsent data. Each adds and removes itself, under its own lock.
         self.backlogged: set[OutputBuffer] = set()
 
     def can_buffer_requests(self, own_bytes: int) -> bool:
-        """Whether a client with ``own_bytes`` of buffered requests may buffer more.
+        """Whether to read more requests from a client that is not reading its replies.
 
-        A client may use only as much of the budget as it leaves free. So a client that never reads
-        its replies can't use up the budget of the others.
+        ``own_bytes`` is how much is buffered for it already. That must be less than what is still
+        free of the limit for all clients. So one client can take at most half, and leaves room for
+        the others.
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
@@ -217,7 +219,8 @@ class ReplySender:
             return
         with self._lock:
             waiting = sorted(self._waiting, key=lambda w: w.progress_s)
-        # A shared buffer is in memory once, until the last of its clients is disconnected.
+        # Several clients may be sending the same large value, which is in memory only once. So
+        # count each buffer once, and as freed only when the last of its clients is disconnected.
         sharers = Counter(id(buffer) for w in waiting for buffer in w.buffers)
         held_bytes = sum(
             {id(buffer): len(buffer) for w in waiting for buffer in w.buffers}.values()
@@ -357,7 +360,8 @@ class OutputBuffer:
         # items queued so far, and how many of those were sent
         self._added_count = self._sent_count = 0
         self._sent_s = 0.0  # when ``output-drain`` last sent a chunk
-        # The value of ``_added_count`` after the last replies that ``send`` has queued.
+        # The position in the queue, counted like ``_added_count``, of the replies that ``send``
+        # waits for.
         self._awaited_count = 0
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = self._was_reset = False
@@ -498,8 +502,9 @@ class OutputBuffer:
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
-                # If ``send`` is waiting, stop after its replies. A failure of later pushes must not
-                # count as a failure of those replies.
+                # If a thread waits in ``send``, end this round with its replies, and leave the
+                # pushes behind them for the next. Otherwise a failure to send those pushes would
+                # make the replies look unsent too.
                 count = self._awaited_count - self._sent_count
                 waiting = tuple(islice(self._waiting, count if count > 0 else None))
             try:

@@ -94,8 +94,9 @@ class PubSub:
         self.event_names: set[Subscription] = set()
         # Clients that were told to move to another node, and get no more messages here.
         self._detached: set[Subscriber] = set()
-        # The deferred messages in order, grouped by their receivers. They are flushed before any
-        # subscription changes.
+        # The messages that wait for the next flush, in order. Consecutive messages for the same
+        # subscribers form one group. A group refers to the live set of subscribers, so it must be
+        # flushed before any subscription changes.
         self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
         self._deferred_bytes = 0
 
@@ -274,9 +275,7 @@ class PubSub:
             listener.push(push)
 
     def disconnect_subscribers(self, prefix: bytes) -> None:
-        """Disconnect the subscribers that may have missed a keyspace event with this channel
-        prefix.
-        """
+        """Disconnect the subscribers of keyspace events whose channels have this prefix."""
         with self._lock:
             found = [
                 self._listeners[kind][name]
@@ -313,11 +312,11 @@ class PubSub:
         confirmation: bytes,
         missed: Callable[[], Sequence[Message]],
     ) -> None:
-        """Subscribe a client that comes from another node.
+        """Restore the subscriptions of a client that has moved here from a stopping node.
 
-        The client gets ``confirmation``, and then the missed messages that match its subscriptions.
-        ``missed`` is called with the lock held. If it raises, or this method raises TooLargeError,
-        nothing changes.
+        ``missed`` returns the messages published since the client left, and is called with the lock
+        held. The client gets ``confirmation``, and then those of the messages that match its
+        subscriptions. If ``missed`` raises, or this method raises TooLargeError, nothing changes.
         """
         _check_names_size(sum(len(name) + NAME_OVERHEAD_BYTES for _, name in subscriptions[1:]))
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)

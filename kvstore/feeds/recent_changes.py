@@ -16,8 +16,9 @@ from collections.abc import Iterator, Sequence
 from kvstore.commands.follow_messages import Change
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 
-# An item of the history is either the changes of one write, or the raw bytes of several fast-path
-# SETs. Such SETs are always in database 0, and each has its own revision.
+# An item of the history is either the changes of one write, or the unparsed RESP bytes of several
+# plain SET commands, as the log stores them. Those SETs are always in database 0, and each has its
+# own revision.
 Item = tuple[Change, ...] | bytes
 
 
@@ -70,7 +71,10 @@ class RecentChanges:
 
 
 def iter_changes_by_revision(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]]]:
-    """Yield (revision, changes) for each write in an item whose last revision is ``revision``."""
+    """Yield (revision, changes) for each write in an item of the history.
+
+    An item may hold several SETs with consecutive revisions. ``revision`` is that of the last.
+    """
     if isinstance(item, tuple):
         yield revision, item
         return

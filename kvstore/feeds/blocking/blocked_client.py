@@ -32,12 +32,15 @@ class BlockedClient:
         began_s: float,
         is_silent: Callable[[], bool] = lambda: False,
     ) -> None:
-        """``check`` returns an error if the client may no longer run the command.
+        """Create the record of a blocking command.
 
-        ``on_read`` is called before a reader (XREAD) gets its data. ``on_done`` is called once,
-        with the result (None if the client is gone) and the log index that produced it. ``cache``
-        is the client's CLIENT TRACKING state, if any. ``is_silent`` reports whether the client's
-        host has stopped answering TCP keepalive probes.
+        ``check`` returns an error if the client may no longer run the command. ``on_read`` is
+        called just before an XREAD is executed for the client. ``is_silent`` reports whether the
+        client's host has stopped answering TCP keepalive probes. ``cache`` is the client's CLIENT
+        TRACKING state, if any.
+
+        ``on_done`` is called once, with the result and the index of the log entry that produced it.
+        The result is None if the client has disconnected.
         """
         self.argv = argv
         self.database = database
@@ -45,25 +48,27 @@ class BlockedClient:
         self.user = user
         self.check = check
         self.is_silent = is_silent
-        # How many of the client's pops were refused because its user had changed or a pause had
-        # begun.
+        # How many pops for this client were refused when they were applied, because the ACL users
+        # had changed or CLIENT PAUSE had begun since they were proposed. They are retried up to a
+        # limit.
         self.stale_pops_count = 0
         self.on_read = on_read
         self.on_done = on_done
-        # Kept only with CLIENT TRACKING NOLOOP, where the client must not get invalidations for its
-        # own pop.
+        # The client's tracking state is needed only with CLIENT TRACKING NOLOOP, to keep it from
+        # getting an invalidation for its own pop. Otherwise this is None.
         self.cache = cache if cache is not None and cache.mode.no_loop else None
         duration_ms = wait_ms(argv)
         self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
         self.state = NEW
-        # The keys that the client is queued on, each with its condition and command. Empty until it
-        # is queued.
+        # The keys that the client waits on. Each maps to what the client waits for, and to the
+        # command to run for it then. This is empty until the client has joined the wait queues.
         self.wait_entries: WaitTargets = {}
-        # The delivery of the client's pop that is in flight, or of the pop that has served it.
+        # The record by which the client's popped element can be put back if the reply is lost. It
+        # is set when a pop is proposed, and cleared if that pop does not serve the client.
         self.delivery: Delivery | None = None
-        # Set when the client is cancelled: the reply to send if it gets no element. It is None if
-        # the client has disconnected.
+        # Set when a timeout, CLIENT UNBLOCK or a disconnect ends the wait. It is the reply to send
+        # unless the client still gets an element. After a disconnect it is None.
         self.last_result: Result | None = None
 
     def transition(self, event: str) -> None:

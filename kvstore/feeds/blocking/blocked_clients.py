@@ -85,11 +85,12 @@ from raft.transport.event_loop import Step
 CHECKS_MAX: Final = 500  # clients checked per hold of the store lock
 ANSWERS_MAX: Final = 200  # clients answered in one iteration of the event loop
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
-# The longest that a primary delays the read barrier that confirms its leadership for a queued
-# client.
+# A primary lets a client block without first confirming that it still leads. If no element comes
+# within this time, it confirms that with a read barrier.
 CONFIRM_DELAY_S: Final = 0.05
 _CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # commands that may write to another database
-# How often to check whether the host of a client that was passed over answers again.
+# A blocked client gets no elements while its host does not answer keepalive probes. This is how
+# often to check whether the host answers again.
 SILENT_RECHECK_S: Final = 0.25
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
@@ -144,10 +145,11 @@ class BlockedClients(ApplyObserver):
         pause: PauseState,
         tracking: Tracker,
     ) -> None:
-        """``propose`` takes the writes, a completion callback, their ACL revision and their user.
+        """``propose`` takes writes, a callback for their outcome, an ACL revision and a user name.
 
-        ``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``).
-        ``forward_to_leader`` reports whether this node serves clients as a secondary.
+        The writes are refused if the ACL has changed since that revision. ``defer_if_closed``
+        delays a proposal while scripts run (see ``WriteGate``). ``forward_to_leader`` reports
+        whether this node serves clients while it is a secondary.
         """
         self._clock = node.clock
         self._node = node
@@ -175,11 +177,11 @@ class BlockedClients(ApplyObserver):
         # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
-        # The ``on_done`` calls that are still to be made for finished clients. ``count`` includes
-        # these clients.
+        # The ``on_done`` calls for clients that have finished but are not answered yet. ``count``
+        # still includes these clients.
         self._answers: deque[Callable[[], None]] = deque()
-        # Clients that this primary has queued without confirming its leadership yet (rule 3), and
-        # when the read barrier for them is due.
+        # The clients that this primary has let block without confirming that it still leads, and
+        # the time at which it will confirm that with a read barrier (rule 3).
         self._unconfirmed: dict[BlockedClient, None] = {}
         self._confirm_at_s = math.inf
         # A heap of (deadline, counter, client). The counter breaks ties, because clients are not
@@ -194,9 +196,7 @@ class BlockedClients(ApplyObserver):
     # ---- Any thread ----
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Serve the clients whose keys have changed, before the writes that changed them are
-        answered.
-        """
+        """Serve the clients whose keys have changed, before the writers get their replies."""
         if changes.is_snapshot:
             self._inbox.append(self._mark_all_keys_ready)
         may_be_unpaused = self._unchecked and changes.system_keys
@@ -208,15 +208,19 @@ class BlockedClients(ApplyObserver):
         self._call_on_loop(partial(self._register, client))
 
     def unblock(self, client: BlockedClient, result: Result | None = None) -> None:
-        """End a client's wait with ``result``, or with None if it has disconnected.
+        """End a client's wait, and answer it with ``result``. Pass None if it has disconnected.
 
-        If a pop for the client is in flight and gets an element, that element is the result
-        instead.
+        If a pop was already proposed for the client and gets an element, the client gets that
+        element instead.
         """
         self._call_on_loop(partial(self._cancel, client, result))
 
     def pipeline_splitter(self, database: int) -> PipelineSplitter:
-        """Return an object that finds where a client's pipeline must pause for blocked clients."""
+        """Return an object that finds where a pipeline must pause to serve blocked clients.
+
+        For example, in ``LPUSH jobs a`` followed by ``LLEN jobs``, a client that is blocked on
+        ``jobs`` must get the element between the two commands.
+        """
         return PipelineSplitter(self._queues.get(database, _EMPTY_QUEUES))
 
     @property
@@ -225,10 +229,10 @@ class BlockedClients(ApplyObserver):
         return bool(self._in_flight.batches)
 
     def call_after_pops(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` after the pops in flight that could change what these reads see.
+        """Call ``begin`` once no pop for a blocked client is about to change what ``reads`` see.
 
-        ``reads`` are (database, argv) pairs. Without such pops ``begin`` is called immediately,
-        otherwise on ``raft-loop``.
+        ``reads`` has (database, argv) pairs. If no such pop has been proposed, ``begin`` is called
+        at once. Otherwise it is called on ``raft-loop``, after the pops are applied.
         """
         if self._in_flight.batches:
             self._in_flight.call_after([*reads], begin)
@@ -242,9 +246,7 @@ class BlockedClients(ApplyObserver):
     # ---- Thread raft-loop ----
 
     def _serve_due(self) -> None:
-        """Serve the clients whose keys have changed or whose timers are due, and set the next
-        timer.
-        """
+        """Serve the clients with changed keys or expired timers, and set the next timer."""
         while self._inbox:
             self._inbox.popleft()()
         self.step.timer.reschedule(self._process_clients())
@@ -252,13 +254,14 @@ class BlockedClients(ApplyObserver):
         self._in_flight.release_reads()
 
     def start_early_pops(self, requests: Iterable[Sequence[tuple[int, Argv]]]) -> None:
-        """Propose pops for blocked clients right behind these requests, so that they share a
-        commit.
+        """Propose pops in advance for the clients that these requests' pushes will unblock.
 
-        Only a push that is the last command of its request gets such early pops (rule 4). Each
-        request is a list of (database, argv). Call this just after proposing the requests.
+        Call this just after proposing the requests, so that a push and its pop share one commit.
+        Each request is a list of (database, argv). Only a push that is the last command of its
+        request is considered (rule 4).
         """
-        # If keys are ready, the elements that they already have must be served first.
+        # If keys with blocked clients have changed and are not checked yet, they may already hold
+        # elements. Those must be handed out first, so propose no pops in advance.
         if not self.count or self._ready_keys:
             return
         found: dict[BlockedClient, Argv] = {}
@@ -270,8 +273,8 @@ class BlockedClients(ApplyObserver):
         if found:
             self._serve(found, {}, is_early=True)
             self._answer_finished()
-            # A client was refused, or must wait for the end of a pause, so there are keys to check
-            # again.
+            # ``_serve`` may have failed a client, or put it back because of CLIENT PAUSE. Its keys
+            # must then be checked again, so schedule that.
             if self._ready_keys or self._unchecked:
                 self.step.schedule()
 
@@ -346,8 +349,8 @@ class BlockedClients(ApplyObserver):
     def _set_claim_timer(self, keys: Keyspace, key: bytes) -> None:
         """Set a timer for when a blocked XREADGROUP with CLAIM can claim an entry of this stream.
 
-        No write marks the key as ready then, because pending entries become idle through time
-        alone.
+        A pending entry becomes claimable once it has been idle long enough. No write happens at
+        that moment, so nothing else would wake the client.
         """
         queues = self._queues[keys.number].by_key.get(key, ())
         waits_ms = [ms for queue in queues if (ms := ms_until_claimable(keys, key, queue) or 0) > 0]
@@ -388,17 +391,19 @@ class BlockedClients(ApplyObserver):
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
         client.transition("cancel")
         client.last_result = result
-        # A client that was never queued can't be told yet that there is no element. Its keys must
-        # be checked first, unless it has disconnected.
+        # If the client has not joined the wait queues, its keys may hold an element. So don't
+        # finish it here, but leave it to the check of its keys. A disconnected client needs no such
+        # check.
         is_known = client.wait_entries or result is None
         if is_known and client.state in AT_REST:
             self._finish_cancelled(client)
 
     def _finish_cancelled(self, client: BlockedClient) -> None:
-        """Finish a cancelled client that got no element.
+        """Finish a client that got no element before its timeout, CLIENT UNBLOCK or disconnect.
 
-        If the client is still connected, this node must first catch up, because an element may
-        exist that it has not applied yet.
+        If this node is not yet known to have applied every write from before the command, run a
+        read barrier first, because one of those writes may have pushed an element. A disconnected
+        client needs no barrier.
         """
         if client.state is CANCELLED_NEW and not client.is_gone:
             self._start_barrier([client])
@@ -440,7 +445,8 @@ class BlockedClients(ApplyObserver):
                     **clients_to_serve(self._queues, databases, ready_keys)
                 }
                 for client in clients:
-                    # Skip a cancelled client that was already found through its wait queues.
+                    # A cancelled client may be both in ``_unchecked`` and in the wait queues. Don't
+                    # check it again if the queues have just given it an element.
                     if client not in found:
                         found[client] = self._check_or_enqueue(client, databases[client.database])
                 newly_blocked = (
@@ -462,12 +468,14 @@ class BlockedClients(ApplyObserver):
     def _check_or_enqueue(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
         """Return the client's command if it would succeed now, and otherwise None.
 
-        If it would block, the client is queued, provided that this node has caught up for it.
+        A client that would block joins the wait queues of its keys, but only once this node has
+        applied every write from before its command.
         """
         if not would_block(keys, client.argv):
             return client.argv
-        # A primary need not catch up first, because it has every write if it still leads. A later
-        # read barrier confirms that.
+        # A secondary needs a read barrier before the client may join the queues. A primary has
+        # every write as long as it still leads, so it queues the client now and confirms its
+        # leadership later.
         if client.state is CAUGHT_UP or (
             client.state is NEW and self._node.is_leader and self._node.has_caught_up
         ):
@@ -490,7 +498,8 @@ class BlockedClients(ApplyObserver):
         now_ms = self._node.cluster_clock.now_ms()
         database = client.database
         self._machine.store.read_commands([request], now_ms, results, database=database, stale=True)
-        # A lazy reply can't be shared, because the client's own thread builds it.
+        # A LazyReply is a long reply that is built only as it is sent, by the client's own thread.
+        # So it can't be shared between clients.
         if not isinstance(results[0][0], LazyReply):
             shared[key] = results[0]
         return results[0]
@@ -502,13 +511,14 @@ class BlockedClients(ApplyObserver):
         *,
         is_early: bool = False,
     ) -> None:
-        """Take the next step for each client: propose its pop, start a read barrier, or finish it.
+        """Take the next step for each client: propose its pop, start a read barrier, or answer it.
 
-        ``found`` has each client's command, its error, or None if its keys have nothing for it.
-        ``read`` has the results of the XREAD commands that were executed.
+        ``found`` maps a client to the command to run for it, to an error, or to None if its keys
+        have nothing for it. ``read`` has the results for the clients in XREAD, whose commands were
+        already executed.
         """
-        # Read the ACL revision before the permissions are checked. The pops are then refused if the
-        # users change in between.
+        # Read the ACL revision before checking the clients' permissions. The pops carry this
+        # revision, so they are refused when applied if the ACL changes at any time after the check.
         acl_revision = self._machine.store.acl_revision
         may_write = not self._pause.pauses_writes
         pops: list[tuple[BlockedClient, Argv]] = []
@@ -537,8 +547,9 @@ class BlockedClients(ApplyObserver):
                 pops.append((client, request))
         if not_caught_up:
             self._start_barrier(not_caught_up)
-        # Split the pops into log entries. An entry names only one user. And a client with CLIENT
-        # TRACKING NOLOOP needs an entry of its own, so that its own writes can be recognized.
+        # Split the pops into log entries. An entry records only one ACL user, so different users
+        # need different entries. A client with CLIENT TRACKING NOLOOP needs an entry of its own,
+        # because its own writes are recognized by their log index.
         for _, together in itertools.groupby(pops, lambda each: (each[0].cache, each[0].user)):
             self._start_pops([*together], acl_revision, is_early=is_early)
 
@@ -546,34 +557,44 @@ class BlockedClients(ApplyObserver):
         self._queues[client.database].release_reservation(client)
         if client.wait_entries:
             self._keep_waiting(client)
-        # An element was there when the client arrived. So check again after the pause, even if the
-        # client's timeout passes first.
+        # The client never had to block: an element was there when it arrived, and only the pause
+        # keeps it from popping. So check its keys again after the pause, even if its timeout has
+        # passed by then.
         else:
             self._schedule_recheck(client)
 
     # ---- Requests in flight ----
 
     def _delay_barrier(self, client: BlockedClient) -> None:
-        """Schedule the read barrier for a client that this primary has queued without one.
+        """Schedule a read barrier to confirm this primary's leadership for a blocked client.
 
-        The barrier is delayed, because it is not needed if a pop for the client is committed first.
+        The barrier is delayed, because an element may come soon. Committing the client's pop then
+        confirms the leadership, and no barrier is needed.
         """
         self._unconfirmed[client] = None
         self._confirm_at_s = min(self._confirm_at_s, self._clock.now_s() + CONFIRM_DELAY_S)
 
     def _start_delayed_barrier(self, now_s: float) -> None:
-        """Start one read barrier for the unconfirmed clients that have no pop in flight."""
+        """Confirm this primary's leadership with one read barrier for all clients that need it.
+
+        A client whose pop has been proposed is left out, because committing the pop confirms it
+        too.
+        """
         if clients := [each for each in self._unconfirmed if each.state is UNCONFIRMED]:
             self._start_barrier(clients)
         self._confirm_at_s = now_s + CONFIRM_DELAY_S if self._unconfirmed else math.inf
 
     def _start_barrier(self, clients: Sequence[BlockedClient]) -> None:
-        """Catch up with a read barrier, then recheck the clients. Continues in ``_on_barrier``."""
+        """Start a read barrier, so that this node has every write from before these clients came.
+
+        Continues in ``_on_barrier``, which has their keys checked again.
+        """
         for client in clients:
             client.transition("start_barrier")
             self._unconfirmed.pop(client, None)
-        # Readers may always ask the primary for a read index. After READONLY they may block at a
-        # secondary, even one that otherwise refuses clients.
+        # A secondary needs the primary's read index for the barrier. It may ask for it if it serves
+        # clients in general, or if all these clients are in XREAD. After READONLY, a client may
+        # block in XREAD even at a secondary that refuses other commands.
         forward_to_leader = self._forward_to_leader() or all(
             client.is_reading for client in clients
         )
@@ -600,7 +621,8 @@ class BlockedClients(ApplyObserver):
         self._in_flight.add(batch)
         writes = [self._build_pop_command(*each) for each in pops]
         on_acks = None
-        # Send the queued acknowledgments of earlier pops in the same entry, which saves a commit.
+        # If earlier pops have reached their clients, record that (DELIVERED) in the same entry,
+        # which saves a commit.
         if acks := self._pop_acks.take_acks():
             write, on_acks = acks
             writes.append(write)
@@ -609,12 +631,13 @@ class BlockedClients(ApplyObserver):
             propose()
 
     def _build_pop_command(self, client: BlockedClient, request: Argv) -> Write:
-        # For NOLOOP, hold the client's invalidations back until it is known which ones its own pop
-        # caused.
+        # With CLIENT TRACKING NOLOOP, the client must get no invalidation for its own pop. Hold its
+        # invalidations back until the pop is applied, and its own can be told from the others.
         if client.cache is not None:
             self._tracking.begin_reply(client.cache)
-        # A stream read needs no delivery record, because the consumer group tracks its pending
-        # entries.
+        # Wrap the pop in DELIVER, so that the element can be put back if the reply is lost.
+        # XREADGROUP does not need that, because the entry stays in the consumer group's pending
+        # list.
         if lookup(request).group != "stream":
             client.delivery, request = self._pop_acks.new_delivery(
                 client.database, request, client.batch_tag
@@ -631,7 +654,8 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """Propose the pops. Continues in ``_on_pops_done``.
 
-        This runs on any thread, because the write gate may defer the call.
+        This may run on any thread. While scripts run, writes are held back, and the thread that
+        lets them through again makes this call.
         """
         proposed_s = self._clock.now_s()
 
@@ -668,8 +692,9 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """Give each client the result of its pop, or keep it waiting if the pop found nothing.
 
-        ``is_sure`` is False if the primary may have requeued the elements without this node's
-        knowledge. The clients then don't get them.
+        If this node was out of touch for long, the primary may have put the popped elements back.
+        ``is_sure`` is False if that could not be ruled out. The clients then don't get the
+        elements.
         """
         results = write_results(end, len(batch.clients))
         for client, result in zip(batch.clients, results, strict=True):
@@ -693,12 +718,14 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, result, end.last_index)
                 continue
             self._disown_pop_delivery(client)
-            # The applied pop has confirmed this node's leadership, so the client needs no read
-            # barrier.
+            # This primary let the client block before confirming that it still leads. Committing
+            # the pop has confirmed that, so the read barrier is no longer needed.
             if client in self._unconfirmed:
                 del self._unconfirmed[client]
                 self._schedule_recheck(client)
-            elif isinstance(result[0], StaleAdmissionError):  # the element may still be there
+            # The pop was refused because of an ACL change or a pause, so the element may still be
+            # there.
+            elif isinstance(result[0], StaleAdmissionError):
                 self._schedule_recheck(client)
             else:
                 self._keep_waiting(client)  # another client was faster
@@ -706,7 +733,8 @@ class BlockedClients(ApplyObserver):
     def _on_pops_failed(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
         """Retry or fail the clients whose pops have failed or have an unknown outcome.
 
-        If such a pop did take an element from a list or sorted set, the element is requeued.
+        A pop with an unknown outcome may have taken an element from a list or sorted set. No client
+        gets that element here, and it is put back later.
         """
         leads_elsewhere = isinstance(error, NotLeaderError) and not self._forward_to_leader()
         if not isinstance(error, AskAgainError):
@@ -715,7 +743,8 @@ class BlockedClients(ApplyObserver):
             self._end_request(client, "pop_failed")
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
             self._disown_pop_delivery(client)
-            # Only a client that is already queued waits for a primary, until its timeout.
+            # A client that is blocked in the wait queues keeps waiting through a failover, until
+            # its timeout. Any other client gets the error, unless an immediate retry may succeed.
             may_wait = client.wait_entries and client.last_result is None
             is_final = not (may_wait or isinstance(error, TRANSIENT_ERRORS))
             if leads_elsewhere or is_unknown or is_final:
@@ -740,14 +769,15 @@ class BlockedClients(ApplyObserver):
             self._schedule_recheck(client)
 
     def _schedule_recheck(self, client: BlockedClient) -> None:
-        # While the client waits, it must get the invalidations for other clients' writes.
+        # The client's invalidations were held back during its pop (for NOLOOP). It goes on waiting
+        # now, so let them through again.
         if client.cache is not None:
             self._tracking.stop_holding_invalidations(client.cache)
         if client.is_gone:
             self._finish(client, None)
         elif client.state in (UNCONFIRMED, WAITING):
-            # The client is already queued, and others may be ahead of it. So recheck its keys,
-            # which serves their queues in order.
+            # The client is in the wait queues, where others may be ahead of it. So have its keys
+            # checked instead of the client itself, which serves each queue in order.
             self._mark_keys_ready(client)
         else:
             self._unchecked.append(client)

@@ -22,16 +22,16 @@ class BlockedState(IntEnum):
     NEW = auto()  # the client's keys have yet to be checked
     CATCHING_UP = auto()  # a read barrier is in flight
     CAUGHT_UP = auto()  # the barrier is done, and the keys must be checked again
-    TRYING = auto()  # a pop is in flight, for an element that was there already
-    # Queued by a primary that has yet to confirm that it still leads.
-    UNCONFIRMED = auto()  # the read barrier is delayed
+    TRYING = auto()  # a pop was proposed, because a key had an element when it was checked
+    # In the wait queues of a primary that has not yet confirmed that it still leads.
+    UNCONFIRMED = auto()  # the read barrier that confirms the leadership has not started yet
     CONFIRMING = auto()  # the read barrier is in flight
     POPPING_UNCONFIRMED = auto()
-    # Queued and caught up.
+    # In the wait queues, and this node has applied every write from before the command.
     WAITING = auto()
     POPPING = auto()
-    # Cancelled, whether queued or not. The client still gets an element that was there before it
-    # was cancelled.
+    # Ended by a timeout, CLIENT UNBLOCK or a disconnect, but not answered yet. If an element was
+    # there before that happened, the client still gets it.
     CANCELLED_NEW = auto()
     CANCELLED_CATCHING_UP = auto()
     CANCELLED_CAUGHT_UP = auto()
@@ -61,7 +61,8 @@ class BlockedState(IntEnum):
 CANCELLED: Final = frozenset(
     (CANCELLED_NEW, CANCELLED_CATCHING_UP, CANCELLED_CAUGHT_UP, CANCELLED_POPPING)
 )
-# The states with no request in flight, in which a client can be served.
+# A client can be served only while neither a read barrier nor a pop is in flight for it. These are
+# those states, split by whether this node is known to have every write from before the command.
 BEFORE_BARRIER: Final = frozenset((NEW, UNCONFIRMED, CANCELLED_NEW))
 AFTER_BARRIER: Final = frozenset((CAUGHT_UP, WAITING, CANCELLED_CAUGHT_UP))
 AT_REST: Final = BEFORE_BARRIER | AFTER_BARRIER
@@ -99,7 +100,8 @@ TRANSITIONS: Final[Mapping[str, Mapping[BlockedState, BlockedState]]] = {
         POPPING: WAITING,
         CANCELLED_POPPING: CANCELLED_NEW,
     },
-    # A cancellation comes from a timer or another thread, so it can happen in any state.
+    # A timeout, CLIENT UNBLOCK or a disconnect can come at any time, so every state allows
+    # "cancel".
     "cancel": dict.fromkeys((NEW, UNCONFIRMED), CANCELLED_NEW)
     | dict.fromkeys((CATCHING_UP, CONFIRMING), CANCELLED_CATCHING_UP)
     | dict.fromkeys((CAUGHT_UP, WAITING), CANCELLED_CAUGHT_UP)

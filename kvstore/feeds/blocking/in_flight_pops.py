@@ -22,7 +22,7 @@ class PopBatch:
     def __init__(self, pops: Sequence[tuple[BlockedClient, Argv]], *, is_early: bool) -> None:
         self._pops = pops
         self.clients = [client for client, _ in pops]
-        # whether they were proposed before the push that feeds them was applied
+        # Whether the pops were proposed right behind a push, without waiting for it to be applied.
         self.is_early = is_early
         # Callbacks that start the reads waiting for these pops.
         self.deferred_reads: list[Callable[[], None]] = []
@@ -54,18 +54,21 @@ class InFlightPops:
     """The batches of pops that are not applied yet."""
 
     def __init__(self) -> None:
-        # In log order. Read without the lock, so reads cost nothing while no pop is in flight.
+        # The batches, in log order. Every read command checks this list without the lock, so it
+        # pays almost nothing while the list is empty.
         self.batches: list[PopBatch] = []
-        # the batches whose outcome is known, until ``release_reads``
+        # The batches that were applied or have failed, and whose waiting reads have yet to be
+        # started.
         self._ended: list[PopBatch] = []
         self._lock = threading.Lock()  # guards ``batches`` and their deferred reads
 
     # ---- Any thread ----
 
     def call_after(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` once the pops that these (database, argv) reads could see are applied."""
-        # Wait for two rounds of pops, because one client's pop may leave an element for the next
-        # client. Waiting for more rounds could starve the read.
+        """Call ``begin`` after the proposed pops that affect these (database, argv) reads."""
+        # Wait twice: for the pops that are in flight now, and then for those in flight by that
+        # time. One client's pop may unblock another client, whose pop must precede the read too.
+        # Waiting more often could starve the read.
         self._defer(reads, partial(self._defer, reads, begin))
 
     def _defer(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
@@ -83,13 +86,17 @@ class InFlightPops:
             self.batches.append(batch)
 
     def end(self, batch: PopBatch) -> None:
-        """Record that a batch's outcome is known. Its reads wait for ``release_reads``."""
+        """Record that a batch of pops was applied or has failed.
+
+        The reads that wait for it are not started until ``release_reads`` is called.
+        """
         self._ended.append(batch)
 
     def release_reads(self) -> None:
-        """Start the reads that were waiting for the ended batches.
+        """Start the reads that were waiting for pops that have now been applied or have failed.
 
-        Call this after proposing any follow-up pops, so that the reads can wait for those too.
+        If those pops have unblocked more clients, propose their pops before calling this, so that
+        the reads can wait for them too.
         """
         while self._ended:
             batch = self._ended.pop()

@@ -61,11 +61,11 @@ T = TypeVar("T")
 OnOutcome = Callable[[RaftError | None], None]
 
 POLL_S: Final = 0.05  # how often to check whether replies have arrived
-# A reply counts as read no sooner than this after it was sent. That gives the client time to read
-# it, or to die first.
+# Even if the client's host has acknowledged a reply, the reply counts as read only this long after
+# it was sent. If the client dies within that time, its element can still be put back.
 ASSUME_READ_S: Final = 0.1
-# How long an acknowledgment waits for another write whose commit it can share. If the node is
-# killed meanwhile, the element is delivered twice.
+# How long the DELIVERED command for a received element is delayed, in the hope of sharing a commit
+# with another write. If the node is killed meanwhile, the element is put back and delivered twice.
 ACK_DELAY_S: Final = 0.01
 # How long a stopping node waits for its acknowledgments and requeues to commit. The wait is limited
 # because the cluster may have no majority.
@@ -73,25 +73,36 @@ DRAIN_S: Final = 2.0
 
 
 class Delivery:
-    """A popped element on its way to a client."""
+    """An element that was popped for a blocked client, and may not have reached the client yet.
+
+    Until it has, the replicated state keeps a record under ``name`` of how to put it back.
+    """
 
     def __init__(
         self, name: bytes, database: int, request: Argv, *, is_acked_by_client: bool = False
     ) -> None:
         self.name = name
-        # true in a batch session, which sends ONCE ACK
+        # Whether the client itself confirms the element, with ONCE ACK. Clients with a batch
+        # session (exactly-once retries) do. For the others, this node infers it from the TCP
+        # connection.
         self.is_acked_by_client = is_acked_by_client
         self.database = database
         self.request = request  # the pop command
-        self.reply: Reply = None  # kept only in a batch session, so that UNACK can undo the pop
-        self.checked_s = 0.0  # when the element was last known not to have been requeued
+        # The pop's reply. It is kept only if ``is_acked_by_client``, so that the element can be put
+        # back even after ONCE ACK has dropped its record from the state.
+        self.reply: Reply = None
+        # When this node last verified that the primary has not put the element back.
+        self.checked_s = 0.0
         self.sent_s = 0.0
-        self.unack_args: Argv = ()  # the arguments of UNACK, once that must requeue the element
-        self.is_settled = False  # whether it was acknowledged, or given up for a requeue
+        # Set if the client has left before getting the reply to its ONCE ACK: the arguments of the
+        # UNACK command that puts the element back.
+        self.unack_args: Argv = ()
+        # Whether it is decided that the client has the element, or that the element goes back.
+        self.is_settled = False
 
 
 class PopTimer:
-    """The timeout for a batch session to acknowledge a popped element.
+    """The time limit for a client to confirm a popped element with ONCE ACK.
 
     It restarts whenever more of the reply reaches the client's host, so a slow transfer does not
     time out.
@@ -115,7 +126,10 @@ class PopTimer:
 
 
 class PopAcks:
-    """Tracks deliveries to this node's clients. On the primary, also requeues those of dead nodes."""
+    """Tracks whether popped elements reach this node's clients, and puts back those that don't.
+
+    On the primary, it also puts back the elements that were popped for the clients of dead nodes.
+    """
 
     def __init__(
         self,
@@ -128,8 +142,8 @@ class PopAcks:
     ) -> None:
         """``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``).
 
-        The primary requeues a delivery that is older than ``owner_timeout_s``, if it has not heard
-        from the delivery's node for that long either.
+        The primary puts a popped element back if it has been unconfirmed for ``owner_timeout_s``,
+        and the client's node has also been silent for that long.
         """
         self._clock = node.clock
         self._node = node
@@ -139,9 +153,13 @@ class PopAcks:
         self._owner_timeout_s = owner_timeout_s
         self._owner = DeliveryOwner(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
-        self._known: set[bytes] = set()  # the names of our deliveries that may be in the state
-        # Any thread appends to these three queues, and ``raft-loop`` drains them. They hold the
-        # deliveries whose reply was sent, those that need DELIVERED, and those that need UNACK.
+        # The names of the deliveries that this process is still handling. If the replicated state
+        # has a delivery of this process that is not listed here, ``cron`` puts its element back.
+        self._known: set[bytes] = set()
+        # Any thread appends to these three queues, and ``raft-loop`` drains them. In ``_sent``, the
+        # reply was sent but is not known to have arrived. In ``_acked``, it has arrived, and
+        # DELIVERED must be proposed. In ``_lost``, the client has left without the reply to its
+        # ONCE ACK, and UNACK must be proposed to put the element back.
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
@@ -151,9 +169,12 @@ class PopAcks:
         self.step = Step(node.loop, self._propose_due)
         # A timer for retrying after a failed proposal.
         self._retry = node.loop.call_at(math.inf, self.step.schedule)
-        # When ``cron`` first saw each delivery in the state. Only the cron thread uses this.
+        # When ``cron`` first saw each unconfirmed pop in the replicated state, to tell when it is
+        # overdue. Only the cron thread uses this.
         self._seen_s: dict[bytes, float] = {}
-        self._orphans: set[bytes] = set()  # the orphaned deliveries that the last ``cron`` found
+        # The deliveries that the last ``cron`` found abandoned by their node, kept to log each only
+        # once.
+        self._orphans: set[bytes] = set()
         self._requeuing: set[bytes] = set()  # the deliveries whose REQUEUE is in flight
 
     # ---- Any thread ----
@@ -161,7 +182,11 @@ class PopAcks:
     def new_delivery(
         self, database: int, request: Argv, tag: BatchTag | None = None
     ) -> tuple[Delivery, Argv]:
-        """Return a new delivery, and the DELIVER command that wraps the pop."""
+        """Wrap a pop in a DELIVER command, which also records how to put the element back.
+
+        Return the object that tracks the element on its way to the client, and the command to
+        propose.
+        """
         name = delivery_name(self._owner, next(self._numbers))
         name += batch_suffix(tag.session, tag.batch) if tag else b""
         self._known.add(name)
@@ -169,26 +194,28 @@ class PopAcks:
         return delivery, [b"DELIVER", name, *request]
 
     def disown(self, delivery: Delivery) -> None:
-        """Forget a delivery whose reply will not be sent.
+        """Stop tracking a pop whose reply will not be sent.
 
-        If the state has the delivery, ``cron`` then finds it orphaned and requeues the element.
+        If the pop did take an element, its record stays in the replicated state. ``cron`` then sees
+        that nobody tracks the record, and puts the element back.
         """
         self._known.discard(delivery.name)
 
     def may_be_requeued(self, since_s: float) -> bool:
-        """Whether enough time has passed since ``since_s`` that the primary may have requeued a
-        pop.
+        """Whether so much time has passed since ``since_s`` that the primary may have undone a pop.
 
-        The primary does that after this node has been silent for the owner timeout. This is checked
-        twice per pop, when it is applied and just before the reply, so each check allows half of
-        the timeout.
+        The primary puts a popped element back once this node has been silent for
+        ``owner_timeout_s``. This method allows only half of that time, because it is called for two
+        consecutive periods: from the proposal until the pop is applied, and from then until the
+        reply is sent.
         """
         return self._clock.now_s() - since_s > self._owner_timeout_s / 2
 
     def catch_up(self, on_done: Callable[[bool], None]) -> None:
-        """Commit a no-op, so that ``is_pending`` reflects all requeues so far.
+        """Commit a no-op, so that this node learns of every element that the primary has put back.
 
-        ``on_done`` is called with True once the no-op is applied, or with False if it fails.
+        ``on_done`` is called with True once the no-op is applied, and ``is_pending`` can then be
+        trusted. It is called with False if the proposal fails.
         """
         # This is a no-op, because no delivery has the new name. But it shows the primary that this
         # node is alive, and any earlier requeue precedes it in the log.
@@ -203,9 +230,10 @@ class PopAcks:
         self._propose_write(write, on_outcome)
 
     def confirm(self, delivery: Delivery) -> bool:
-        """Catch up with the log, and return whether the delivery is still pending.
+        """Return whether a popped element may still be sent, because it has not been put back.
 
-        This blocks, so it must not be called on ``raft-loop``.
+        This commits a no-op and waits for it, so it must not be called on ``raft-loop``. If the
+        commit fails, the result is False.
         """
         done: SimpleQueue[bool] = SimpleQueue()
         self.catch_up(done.put)
@@ -214,27 +242,34 @@ class PopAcks:
         return has_caught_up and self.is_pending(delivery)
 
     def is_pending(self, delivery: Delivery) -> bool:
-        """Whether the delivery is still in the locally applied state."""
+        """Whether this node's state has the element as neither confirmed nor put back."""
         return delivery.name in self._machine.store.deliveries
 
     def on_popped(self, delivery: Delivery, reply: Reply) -> None:
-        """Record that a pop has returned an element, and that the element has not been requeued."""
+        """Record that a pop took an element. The caller has verified that it was not put back."""
         delivery.checked_s = self._clock.now_s()
         if delivery.is_acked_by_client:
             delivery.reply = reply
 
     def start_timer(self) -> PopTimer:
-        """Start the acknowledgment timeout for an element whose reply was just sent."""
+        """Start the time limit for the client to confirm an element whose reply was just sent."""
         return PopTimer(self._clock.now_s())
 
     def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
-        """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
+        """Record that the reply with a popped element was written to the client's socket.
+
+        ``has_arrived`` is then polled, until it reports that the client's host has received the
+        reply.
+        """
         delivery.sent_s = self._clock.now_s()
         self._sent.append((delivery, has_arrived))
         self.step.schedule()
 
     def ack(self, delivery: Delivery) -> None:
-        """Acknowledge a delivery: the client has read the reply, or its host has had it for a while."""
+        """Record that the client has got its element, so that DELIVERED is proposed soon.
+
+        Call this if the client has read the reply, or if its host has had the reply for a while.
+        """
         if not delivery.is_settled:
             delivery.is_settled = True
             self._acked.append(delivery)
@@ -246,7 +281,11 @@ class PopAcks:
         self.disown(delivery)
 
     def unack(self, delivery: Delivery, ack: BatchTag, pop_batch: int) -> None:
-        """Requeue an element whose client will never read the reply to its ONCE ACK."""
+        """Put an element back although its client has confirmed it with ONCE ACK.
+
+        This is for a client that has disconnected before the reply to ONCE ACK. It uses an element
+        only after that reply, so the element would otherwise be lost.
+        """
         delivery.unack_args = [b"%d" % number for number in (*ack[:3], pop_batch)]
         self._lost.append(delivery)
         self.step.schedule()
@@ -279,7 +318,8 @@ class PopAcks:
         now_s = self._clock.now_s()
         if self._sent and now_s >= self._next_poll_s:
             self._next_poll_s = now_s + POLL_S
-            # A migration holds all writes until deliveries finish, so skip the grace period.
+            # Normally a reply counts as read only a while after it was sent. Skip that wait during
+            # a migration, which holds all writes back until every popped element is confirmed.
             grace_s = ASSUME_READ_S if self._machine.store.migration is None else 0.0
             for delivery, has_arrived in _drain_queue(self._sent):
                 if now_s >= delivery.sent_s + grace_s and has_arrived():
@@ -309,9 +349,10 @@ class PopAcks:
     def _on_proposed(
         self, deliveries: Sequence[Delivery], retry_queue: deque[Delivery], error: RaftError | None
     ) -> None:
-        """Handle the outcome of DELIVERED or UNACK. Any thread.
+        """Handle the outcome of a proposed DELIVERED or UNACK command. Any thread.
 
-        On success the deliveries are forgotten. On failure they go back into ``retry_queue``.
+        On success, stop tracking the deliveries. On failure, append them to ``retry_queue``, from
+        which they are proposed again.
         """
         if error is not None:
             retry_queue.extend(deliveries)
@@ -324,11 +365,15 @@ class PopAcks:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether any node has a delivery, or had one at the last ``cron``."""
+        """Whether the replicated state has any unconfirmed pop, or had one at the last ``cron``."""
         return bool(self._machine.store.deliveries or self._seen_s)
 
     def cron(self) -> None:
-        """Requeue the elements of orphaned deliveries."""
+        """Put back the popped elements that no node is going to deliver.
+
+        Each node does so for the pops that it has given up on. The primary also does so for the
+        pops of nodes that have died or gone silent.
+        """
         # A copy, because the apply thread changes it.
         names = self._machine.store.deliveries.copy()
         now_s = self._clock.now_s()
@@ -339,7 +384,8 @@ class PopAcks:
         waiting = [name for name in names if name not in self._requeuing]
         overdue = [name for name in waiting if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
-        # Log only new orphans. While there is no primary, each call finds the same ones again.
+        # Log only if there is an element that the last call did not find. Without a primary nothing
+        # can be put back, so every call would log the same elements again.
         if not self._orphans.issuperset(lost):
             text = "requeuing elements that clients may not have received: count=%d"
             log.info(text, len(lost))
@@ -359,23 +405,27 @@ class PopAcks:
             self._requeuing.difference_update(names)
 
     def _is_orphaned(self, name: bytes) -> bool:
-        """Whether the process that made this delivery has forgotten it, or is known to have ended."""
+        """Whether an unconfirmed pop is certain never to be delivered, so its element must go back.
+
+        For a pop of this process, that means it is no longer tracked. For a pop of another process,
+        only the primary decides, and only if it knows that the process has ended.
+        """
         owner = delivery_owner(name)
         if owner == self._owner:
             return name not in self._known
         return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
 
     def _is_primary_without_majority(self) -> bool:
-        # Allow three quarters of the timeout. Heartbeats may be half a timeout apart, and their
-        # answers need a round trip on top of that.
+        # Count the members that have answered within three quarters of ``owner_timeout_s``. A
+        # shorter time would miss healthy members: heartbeats may be half of that timeout apart, and
+        # the answer needs a round trip on top.
         node, within_s = self._node, 0.75 * self._owner_timeout_s
         return node.is_leader and not node.membership.has_quorum(
             self._members_heard_within(within_s)
         )
 
     def _members_heard_within(self, duration_s: float) -> set[str]:
-        """Return this primary's id, and the ids of the members that have answered it within this
-        time.
+        """Return the ids of this primary and of the members that answered it within this time.
 
         Only answers count, because a node that hangs keeps its connections open.
         """
@@ -384,7 +434,7 @@ class PopAcks:
         return {self._owner.member_id, *heard}
 
     def _of_silent_nodes(self, names: Sequence[bytes]) -> list[bytes]:
-        """Return the deliveries among ``names`` whose nodes have stopped answering this primary."""
+        """Return the deliveries among ``names`` whose clients' nodes no longer answer."""
         heard = self._members_heard_within(self._owner_timeout_s)
         found = [name for name in names if delivery_owner(name).member_id not in heard]
         if found:
@@ -404,7 +454,7 @@ class PopAcks:
 
     @property
     def _has_outstanding_deliveries(self) -> bool:
-        """Whether this node has any delivery or requeue outstanding."""
+        """Whether an element popped for a local client is neither confirmed nor put back yet."""
         names = self._machine.store.deliveries.copy()
         return bool(self._known) or self._owner in map(delivery_owner, names)
 

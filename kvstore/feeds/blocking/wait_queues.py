@@ -39,14 +39,14 @@ class WaitQueues(Generic[W]):
         by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]],
         is_passed_over: Callable[[W], bool] = lambda _: False,
     ) -> None:
-        """``by_key`` is an empty dict in which the queues are kept, so that the store can read it
-        too.
+        """``by_key`` is an empty dict for the queues. The store reads it to find awaited keys.
 
-        A client for which ``is_passed_over`` returns True gets no element now, but keeps its
-        position.
+        If ``is_passed_over`` returns True for a client, the client gets no element for now, but
+        keeps its position in the queue.
         """
         self._is_passed_over = is_passed_over
-        # Invariant: no queue is empty, and each key has at least one.
+        # For each key, one queue per kind of wait, such as for a list or for a consumer group.
+        # Empty queues are removed, and so are keys without a queue.
         self.by_key = by_key
         # For each client whose pop is under way, the key of the element that is reserved for it.
         self._reservations: dict[W, bytes] = {}
@@ -83,7 +83,7 @@ class WaitQueues(Generic[W]):
             _decrement(self._reservation_counts, key)
 
     def has_unserved_waiter(self, key: bytes) -> bool:
-        """Whether the key's next element would go to a blocked client. Any thread."""
+        """Whether a client waits on this key and has no element reserved for it yet. Any thread."""
         queues = self.by_key.get(key)
         return (
             queues is not None and sum(map(len, [*queues.values()])) > self._reservation_counts[key]
@@ -92,9 +92,11 @@ class WaitQueues(Generic[W]):
     def reserve_ready(
         self, keys: Keyspace, key: bytes, incoming: int = 0
     ) -> Iterator[tuple[W, Argv | KVError]]:
-        """Reserve a key's elements for waiting clients. Yields each with its command, or with an error.
+        """Reserve the elements of a key for the longest-waiting clients, and yield those clients.
 
-        ``incoming`` more elements are about to be pushed to the key.
+        Each client comes with the command to run for it, or with the error that it must get.
+        ``incoming`` is the number of elements that are about to be moved to the key, and count as
+        present.
         """
         for queue, waiting in self.by_key.get(key, {}).items():
             try:
@@ -110,26 +112,29 @@ class WaitQueues(Generic[W]):
                         continue
                     self._reserve(client, key)
                     yield client, request
-                # Count the element as taken if it is reserved at this key. An exception is a move
-                # from a list to itself, which leaves the element available to the next client.
+                # Subtract the client's element, unless its reservation is at another key. A move
+                # from a list to itself is not subtracted either, because the element stays
+                # available to the next client.
                 left -= self._reservations[client] == key != destination_of(request)
 
     def reserve_pushed(self, argv: Argv) -> Iterator[tuple[W, Argv]]:
-        """Reserve the elements of a push that is not applied yet. Yields each client with its
-        command.
+        """Reserve for waiting clients the elements that ``argv`` will push once it is applied.
+
+        Yield each of those clients with the command to run for it.
         """
         if len(argv) < 2 or argv[1] not in self.by_key or not (pushed := pushed_elements(argv)):
             return
         key, (kind, count) = argv[1], pushed
         for queue, waiting in self.by_key[key].items():
             if queue.kind is not kind or (kind is STREAM and queue.group is None):
-                # The clients wait for another type, or are in XREAD, which takes nothing and so
-                # needs no pop.
+                # Skip this queue. Either its clients wait for another type of value, or they are in
+                # XREAD, which only reads and so needs no log entry.
                 continue
             for client in islice(filter(self._can_take, waiting), count):
                 if destination_of(waiting[client]) in self.by_key:
-                    # This client's move would feed other blocked clients. Leave it to
-                    # ``clients_to_serve``, which serves them all together.
+                    # This client is in a move such as BLMOVE, and other clients wait on its
+                    # destination. Stop here. Once the push is applied, ``clients_to_serve`` serves
+                    # the whole chain together.
                     return
                 self._reserve(client, key)
                 yield client, waiting[client]
@@ -153,14 +158,19 @@ class PipelineSplitter:
 
     def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
-        # The keys with blocked clients that the pipeline has used so far, each with the name of the
-        # command that used it.
+        # The keys that earlier commands of the pipeline have used and on which clients are blocked.
+        # Each maps to the name of the command that used it.
         self._fed_keys: dict[bytes, str] = {}
-        # Set after SWAPDB or a script that declares no keys, because these may write any key.
+        # Set once the pipeline has a SWAPDB or a script without declared keys. Either may write any
+        # key, so the pipeline must be split before the next command.
         self._may_feed_all = False
 
     def must_split_before(self, argv: Argv) -> bool:
-        """Whether this command could see an element that a blocked client should get first."""
+        """Whether blocked clients must be served before this next command of the pipeline runs.
+
+        That is so if the command could see an element that an earlier command has pushed for them.
+        Call this for each command, in order.
+        """
         if not self._queues.by_key:
             return False
         spec = lookup(argv)
@@ -168,7 +178,9 @@ class PipelineSplitter:
         if self._may_feed_all:
             return True
         is_script = "script" in spec.flags
-        sees_all = is_script or not keys  # a script may use keys that it does not declare
+        # A command without keys, such as DBSIZE, may see any key. So may a script, even if it
+        # declares keys.
+        sees_all = is_script or not keys
         if self._fed_keys and (
             sees_all or any(self._order_matters(spec.name, key) for key in keys)
         ):
@@ -180,18 +192,19 @@ class PipelineSplitter:
         return False
 
     def _order_matters(self, name: str, key: bytes) -> bool:
-        """Whether running this command before serving the blocked clients changes any result.
+        """Whether blocked clients must be served before command ``name`` uses this key.
 
-        The order does not matter for a list that is pushed at one end and popped at the other, so
-        such pushes can be batched.
+        They need not be if the command repeats an earlier push, and the clients pop from the other
+        end. For example, BRPOP gets the same element whether it runs after the first LPUSH or the
+        tenth. So such pushes can stay in one batch.
         """
         if key in self._queues.targets:
             return True
         if key not in self._fed_keys:
             return False
         if self._fed_keys[key] != name:
-            # A different command may need another type, which the key can have only once blocked
-            # clients have emptied it.
+            # A different command may depend on the pops. For example, SADD after LPUSH fails on the
+            # list, but succeeds if a blocked client has emptied the list first.
             return True
         if name == "XADD":
             return False
@@ -204,11 +217,11 @@ def clients_to_serve(
     databases: Databases[Keyspace],
     ready_keys: Iterable[tuple[int, bytes]],
 ) -> Mapping[W, Argv | KVError]:
-    """Return the clients to serve from these ready keys, in Redis' order, with their commands.
+    """Return the clients that these changed keys can serve, in Redis' order, with their commands.
 
-    An element that BLMOVE moves to another list may unblock a client there. That client is served
-    after all clients of the keys that were already ready. Its pop finds nothing if another node
-    takes the element first.
+    An element that BLMOVE will move to another list may unblock a client of that list. That client
+    is included too, after the clients of the keys that were given. If another node takes the
+    element first, the client's pop finds nothing, and it keeps waiting.
     """
     found: dict[W, Argv | KVError] = {}
     incoming: Counter[tuple[int, bytes]] = Counter()

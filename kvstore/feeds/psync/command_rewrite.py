@@ -90,11 +90,14 @@ class CommandRewriter:
             argv = argv[2:]
             name = argv[0].upper()
         if name == b"LEVEL":
-            return []  # a new cluster level changes only how values are stored
+            # LEVEL raises the cluster's feature level. It changes no data, so a replica needs
+            # nothing.
+            return []
         if isinstance(reply, KVError):
             return self._recreate_keys(database, touched)
         if (touched.expired or not reply) and self._are_all_deleted(touched):
-            # The command may have done nothing but find expired keys, so send only the deletions.
+            # Every key that the command touched is gone, and it may have done nothing but find them
+            # expired. So send DELs for the keys instead of the command.
             return self._recreate_keys(database, touched)
         if name in _VERBATIM_COMMANDS:
             found = [argv]
@@ -107,7 +110,7 @@ class CommandRewriter:
         return found
 
     def _are_all_deleted(self, touched: ModifiedKeys) -> bool:
-        """Whether every modified key is gone, so that a DEL is enough."""
+        """Whether every key that a command has touched is gone, so a replica needs only DELs."""
         databases = self._store.databases
         return not touched.emptied and not any(
             databases[number].is_alive(key) for number, key in touched.keys
@@ -140,10 +143,10 @@ def _wrap_in_select(selected: int, database: int, argv: Argv) -> list[Argv]:
 
 
 def _del_commands_by_database(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
-    """Return one DEL per database.
+    """Return one DEL per database for these (database, key) pairs.
 
-    The keys are sorted so that all nodes produce the same bytes. The order in which a node finds
-    expired keys depends on how it got its state.
+    The keys are sorted, because all nodes must produce the same bytes. Nodes may find expired keys
+    in different orders, for example if one has loaded a snapshot and another has replayed the log.
     """
     return [
         command
@@ -227,7 +230,7 @@ def _rewrite_libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _names_of_fields(argv: Argv) -> Sequence[bytes]:
-    """Return the fields named by a command whose result depends on field expiry."""
+    """Return the hash fields that a command such as HINCRBY, HSETEX or HEXPIRE names."""
     match argv[0].upper():
         case b"HSETNX" | b"HINCRBY" | b"HINCRBYFLOAT":
             return argv[2:3]
@@ -241,10 +244,10 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
 
 
 def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Return commands that set the named fields to their current state.
+    """Return commands that set the hash fields named in ``argv`` to their current state.
 
-    Missing fields are deleted explicitly, because a field that has expired here still exists on a
-    replica until it is purged.
+    A field that does not exist here gets an HDEL. It may have expired without being removed yet,
+    and the replica would then still have it.
     """
     key = argv[1]
     if not keys.is_alive(key):
@@ -264,8 +267,7 @@ def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
 def _field_expiry_commands(
     keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None
 ) -> list[Argv]:
-    """Return the command that sets the expiries of these hash fields, or of all if ``names`` is
-    None.
+    """Return the command that sets the expiries of these hash fields (None: of all fields).
 
     The list is empty if none of them has an expiry.
     """
@@ -383,11 +385,11 @@ def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    # The reply may be null although the command has changed something: CLAIM may have built its
-    # index.
+    # The reply may be null although the command counts as a write. With CLAIM, it may have done
+    # nothing but build the group's index of idle entries, which a replica does not need.
     for key, entries in () if reply is NULL_ARRAY else reply:
-        # Skip the entries that were deleted from the stream, because their pending state does not
-        # change.
+        # A pending entry that was deleted from the stream is returned without fields. XREADGROUP
+        # does not change such an entry's pending state, so skip it.
         ids = [entry_id for entry_id, fields, *_ in entries if fields is not NULL_ARRAY]
         found += _sync_pending_entries(
             keys, key, options.group, options.consumer, map(parse_id, ids)
@@ -416,7 +418,9 @@ def _sync_pending_entries(
     for number in dict.fromkeys(numbers):
         if each := group.find_pending(number):
             pending.append(each)
-        elif stream.entries.find(number) is None:  # deleted, and so no longer pending
+        # The entry is neither pending nor in the stream. The replica may still list it as pending,
+        # so it gets an XACK.
+        elif stream.entries.find(number) is None:
             gone.append(format_id(number))
     found: list[Argv] = [
         [

@@ -79,9 +79,7 @@ def temporary_rdb(
 
 
 def rdb_without_keys(libraries: bytes | None) -> bytes:
-    """Return an RDB file with only the function libraries. ``libraries`` is their system key's
-    value.
-    """
+    """Return an RDB file that has only these function libraries, given in their stored form."""
     records = libraries_to_rdb_records(decode_libraries(libraries)) if libraries else b""
     no_checksum = bytes(8)
     return MAGIC + b"%03d" % VERSION + records + bytes((END,)) + no_checksum
@@ -91,14 +89,18 @@ class RdbSnapshot:
     """One RDB file for full syncs, complete once ``done`` is set."""
 
     def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect, clock: Clock) -> None:
-        """Make ``stream`` keep everything after its current offset, until ``release`` is called."""
+        """Make the replication stream keep all data from now on, until ``release`` is called.
+
+        A replica that loads this snapshot needs that data to continue.
+        """
         self._clock = clock
         self.number = number  # snapshots are numbered in starting order
         self.dialect = dialect
         self._stream = stream
         stream.set_replica_offset(self, stream.offset)
         self.done = threading.Event()
-        self.stream_id, self.offset = b"", 0  # where a replica continues after loading the file
+        # The replication id and offset from which a replica continues after loading the file.
+        self.stream_id, self.offset = b"", 0
         self.size_bytes = 0
         self.made_s = 0.0
         self.error = ""
@@ -130,7 +132,10 @@ class RdbSnapshot:
         self.made_s = self._clock.now_s()
 
     def release(self) -> None:
-        """Stop retaining the stream, as no further replica will get this snapshot."""
+        """Let the replication stream drop the data that it has kept for this snapshot.
+
+        Call this once no further replica will get the snapshot.
+        """
         self._stream.set_replica_offset(self, None)
 
     def raise_if_failed(self) -> None:
@@ -182,10 +187,11 @@ class RdbSnapshots:
             shutil.rmtree(folder, ignore_errors=True)
 
     def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:
-        """Return a snapshot that ``stream`` continues from. Raises FullSyncError.
+        """Return the cached RDB snapshot if a replica can use it, and otherwise start a new one.
 
-        If a snapshot is being made, it is returned even if its number or dialect does not fit. The
-        caller must then wait for it to finish, and call again.
+        Snapshots are numbered as they start, so ``min_number`` rules out older ones. ``dialect`` is
+        the RDB format. A snapshot that is still being made is returned even if it meets neither
+        condition. The caller must then wait for it to finish, and call again. Raises FullSyncError.
         """
         with self._lock:
             if stream is None:
@@ -254,8 +260,9 @@ class SyncBackoff:
         if now_s > last_s + BACKOFF_RESET_S:
             count = 0
         pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, BACKOFF_S_MAX)
-        # ``last_s`` may be in the future, if the replica disconnected while an earlier request was
-        # delayed. So limit the delay again.
+        # ``last_s`` is when the previous full sync was allowed to start. That is still in the
+        # future if the replica gave up waiting and has reconnected. Cap the result, so that such
+        # delays don't add up.
         delay_s = min(max(0.0, last_s + pause_s - now_s), BACKOFF_S_MAX)
         self._seen[address] = count + 1, now_s + delay_s
         if len(self._seen) > TRACKED_REPLICAS_MAX:

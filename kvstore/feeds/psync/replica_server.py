@@ -63,7 +63,8 @@ _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECAS
 _ACK_BYTES_MAX: Final = 64
 _DIGITS_MAX: Final = 20  # the length limit for an offset in PSYNC
 
-# Computes the new value of the stream's system key, or None for no change. It is called under the
+# Whether the replication stream exists, and its id, are stored in one replicated system key. A
+# ``StreamUpdate`` returns the new value of that key, or None for no change. It is called under the
 # store lock.
 StreamUpdate = Callable[[ReplicaStream | None], bytes | None]
 # What an RDB file without keys holds: see REPLCONF rdb-filter-only.
@@ -124,7 +125,7 @@ class ReplicaServer:
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``)."""
+        """``defer_if_closed`` delays a proposal while scripts run, to avoid a conflict."""
         self._clock = node.clock
         self._node = node
         self._machine = machine
@@ -138,7 +139,8 @@ class ReplicaServer:
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer = StreamWriter(machine, self._wake_replicas)
-        # The stream's offset and checksum at its last heartbeat, and when ``cron`` first saw them.
+        # The replication stream's offset and checksum at its last heartbeat, and when ``cron``
+        # first saw that heartbeat. ``cron`` measures the time since the last heartbeat from this.
         self._beat: tuple[StreamOffsetChecksum | None, float] = None, self._clock.now_s()
         # when ``cron`` last proposed an update
         self._proposed_s = 0.0
@@ -170,8 +172,9 @@ class ReplicaServer:
         yield b""  # flush all earlier replies first
         with self._attached_lock:
             self.attached = (*self.attached, replica)
-        # Ask the primary to announce commits at once. ``kvstore/service/commit_waiters.py`` renews
-        # the request.
+        # If this node is a secondary, ask the primary to announce each commit at once, so that the
+        # replica does not lag. That request expires, and ``kvstore/service/commit_waiters.py``
+        # renews it.
         self._node.peers.expect_commits()
         try:
             yield from self._serve(replica, argv)
@@ -213,7 +216,10 @@ class ReplicaServer:
         return head + b"$%d\r\n%b" % (len(data), data)
 
     def _ensure_stream(self) -> ReplicaStream:
-        """Catch up and return the stream, starting one if needed. Raises a RaftError."""
+        """Pass a read barrier, and return the replication stream, starting a new one if needed.
+
+        Raises a RaftError or FullSyncError.
+        """
         while True:
             self._node.read_barrier(forward_to_leader=True)
             if reason := self._node.halt_reason:
@@ -227,7 +233,10 @@ class ReplicaServer:
             self._begin_stream()
 
     def _begin_stream(self) -> None:
-        """Give the stream a new id, unless another node is faster. Raises a RaftError."""
+        """Propose a new replication stream with a random id, and wait for the outcome.
+
+        This has no effect if another node starts a stream first. Raises a RaftError.
+        """
         done = threading.Event()
         if self._propose_update(_new_stream_id_if_needed, lambda _: done.set()):
             done.wait()
@@ -235,13 +244,14 @@ class ReplicaServer:
     def _send_full_sync(
         self, replica: RedisReplica, *, with_id: bool
     ) -> Generator[bytes, None, tuple[bytes, int]]:
-        """Send an RDB snapshot. Returns the stream id and offset that follow it."""
+        """Send an RDB snapshot. Return the replication id and offset at which it ends."""
         until_s = self._clock.now_s() + self._backoff.delay_s((replica.host, replica.port))
         while (left_s := until_s - self._clock.now_s()) > 0:
             time.sleep(min(left_s, KEEPALIVE_S))
             yield from _keepalive(replica)
-        # A backup needs a snapshot that starts after its request. Older backup clients don't send
-        # REPLCONF rdb-only, so treat every SYNC as a backup.
+        # A backup must have every write that was acknowledged before its request, so it can't reuse
+        # a cached snapshot. Older backup tools send a plain SYNC without REPLCONF rdb-only, so
+        # treat every SYNC as a backup.
         needs_new = replica.rdb_only or not with_id
         snapshot = yield from self._await_snapshot(
             replica, self._snapshots.count + 1 if needs_new else 0
@@ -282,7 +292,11 @@ class ReplicaServer:
     def _await_snapshot(
         self, replica: RedisReplica, min_number: int
     ) -> Generator[bytes, None, RdbSnapshot]:
-        """Wait for a snapshot numbered at least ``min_number``. Raises FullSyncError."""
+        """Wait for an RDB snapshot, and yield keepalive newlines for the replica meanwhile.
+
+        Snapshots are numbered as they start, and those below ``min_number`` are too old. Raises
+        FullSyncError.
+        """
         while True:
             snapshot = self._snapshots.get(self.stream, min_number, replica.dialect)
             while not snapshot.done.wait(KEEPALIVE_S):

@@ -55,7 +55,10 @@ class StreamWriter(ApplyObserver):
         return self._stream is not None
 
     def on_state_replaced(self) -> None:
-        """Invalidate the stream that was written so far. A new store has its own."""
+        """Mark the replication stream as invalid, because the data has changed without being sent.
+
+        If a snapshot has replaced the store, the new store brings its own stream.
+        """
         if self._stream is not None:
             self._stream.is_invalid = True
 

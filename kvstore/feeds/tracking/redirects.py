@@ -33,10 +33,11 @@ from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 HEARTBEAT_S: Final = 0.2  # the minimum time between heartbeats
-# A longer gap between two runs of ``cron`` means that this node was suspended.
+# If two runs of ``cron`` are further apart than this, this node itself was probably suspended. The
+# excess time does not count as silence of the other nodes.
 HEARTBEAT_GAP_S_MAX: Final = 1.0
 
-# The app message types.
+# The types of the messages that nodes exchange about redirections, outside the Raft log.
 _INVALIDATE: Final = b"DROP"
 _HEARTBEAT: Final = b"REDIRECTIONS"
 _ENDED: Final = b"REDIRECTIONS-ENDED"
@@ -65,13 +66,15 @@ class RedirectTarget(InvalidationReceiver, Protocol):
 
 @dataclass
 class _Redirection:
-    """One end of a redirection between this node and another."""
+    """This node's record of a CLIENT TRACKING REDIRECT whose two clients are on different nodes."""
 
     name: bytes  # the target's id and a random token
     member_id: MemberId  # the node at the other end
     last_heartbeat_s: float  # when the other node's last heartbeat arrived
     count: int = 0  # invalidation messages so far
-    needs_flush: bool = False  # the target missed a message, so it must drop everything
+    # Set if an invalidation arrived before the receiving client could take pushes. That client must
+    # then be told to flush its whole cache.
+    needs_flush: bool = False
 
 
 class Redirects:
@@ -91,14 +94,19 @@ class Redirects:
         self._on_target_lost = on_target_lost
         self._clock = node.clock
         self._last_cron_s = node.clock.now_s()
-        self._now_s = 0.0  # a clock that stands still while this node is suspended
-        self._setup_lock = threading.Lock()  # held while the peers are queried
-        self._pending_name = b""  # the redirection being set up
+        # The clock for heartbeat timeouts. It skips the time during which this node was suspended,
+        # so that the other nodes don't seem silent afterwards.
+        self._now_s = 0.0
+        # Held while the other nodes are asked which of them has a REDIRECT's target client.
+        self._setup_lock = threading.Lock()
+        # The name of the redirection that ``connect`` is setting up. The other node's heartbeat may
+        # name it before it is in ``_outgoing``, which must not end it.
+        self._pending_name = b""
         self._lock = lock  # guards ``_outgoing`` and ``_incoming``
         self._outgoing: dict[int, _Redirection] = {}  # by target id
         self._incoming: dict[int, dict[bytes, _Redirection]] = {}  # by target id and name
-        # The ids of remote targets whose redirection has ended. Untracking the keys of their
-        # clients is slow, so it is left to ``cron``.
+        # The ids of clients on other nodes to which invalidations can no longer be redirected. The
+        # caches that relied on them must be invalidated. That is slow, so it is left to ``cron``.
         self._lost: deque[int] = deque()
         # The handlers of app messages, by type.
         self.message_handlers: Mapping[bytes, Callable[..., None]] = {
@@ -131,7 +139,10 @@ class Redirects:
     # ---- Thread cluster-query ----
 
     def accept(self, name: bytes, member_id: MemberId) -> bool:
-        """Accept a redirection from a member to a local client. Returns False if the client is not here."""
+        """Agree to pass invalidations from the node ``member_id`` on to a client of this node.
+
+        ``name`` contains the client's id. Return False if this node has no such client.
+        """
         target_id = _target_id(name)
         with self._lock:
             redirection = self._begin_locked(name, member_id)
@@ -145,8 +156,8 @@ class Redirects:
     # ---- Any thread ----
 
     def _begin_locked(self, name: bytes, member_id: MemberId) -> _Redirection:
-        # ``cron`` does not run while there are no redirections. Don't count that time as silence of
-        # the other node.
+        # ``cron`` does not run while there are no redirections, so ``_last_cron_s`` may be old.
+        # Reset it, or the idle time would count as time without a heartbeat from the other node.
         if not self.needs_cron:
             self._last_cron_s = self._clock.now_s()
         self._node.internal.note_activity()
@@ -169,7 +180,7 @@ class Redirects:
         return bool(self._outgoing or self._lost) or any([*self._incoming.values()])
 
     def cron(self) -> None:
-        """Send heartbeats, and end the redirections whose peer has gone silent."""
+        """Send heartbeats, and end each redirection whose other node has stopped sending them."""
         passed_s = self._clock.now_s() - self._last_cron_s
         if passed_s < HEARTBEAT_S:
             return
@@ -228,7 +239,9 @@ class Redirects:
         with self._lock:
             redirection = self._find(name)
             if redirection is None:
-                return  # the other node finds out at its next heartbeat
+                # This node does not know the redirection. It will tell the sender so in answer to
+                # the sender's next heartbeat.
+                return
             redirection.count += 1
             is_next = redirection.count == int(count)
             if is_next and (target := self._find_target(_target_id(name))) is not None:
@@ -237,7 +250,11 @@ class Redirects:
             self._end_redirections([name])
 
     def _on_heartbeat(self, sender: bytes, *args: bytes) -> None:
-        """Check a peer's (name, message count) pairs, and end the redirections that don't match."""
+        """Handle another node's heartbeat, which lists its redirections with their message counts.
+
+        A redirection ends if this node does not know it, or has counted fewer invalidation messages
+        than the sender, because one was then lost.
+        """
         ended = []
         with self._lock:
             for name, count in zip(args[::2], args[1::2], strict=True):
@@ -269,7 +286,10 @@ class Redirects:
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 
     def send_missed_flush(self, target: RedirectTarget) -> None:
-        """Send a full flush to a target that missed messages before it could receive pushes."""
+        """Tell a redirect target to flush its whole cache, if it has missed any invalidation.
+
+        It misses those that arrive from another node before its connection is ready for pushes.
+        """
         for each in self._incoming.get(target.id, {}).values():
             if each.needs_flush:
                 self._push(each, target, [None])

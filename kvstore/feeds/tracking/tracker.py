@@ -78,13 +78,14 @@ class Tracker(ApplyObserver):
         self.table = TrackingTable()
         self._clients: dict[ClientCache, TrackingClient] = {}
         self._targets: dict[int, CacheSet] = {}  # by target id: the clients that redirect to it
-        # The clients with new invalidations from the entries being applied. ``on_applied`` sends
-        # those.
+        # The clients for which the entries being applied have queued invalidations. ``on_applied``
+        # sends the invalidations afterwards.
         self._changed: CacheSet = {}
-        # True from ``invalidate_all`` until the next read or applied entry. It avoids flushing
-        # empty caches again and again.
+        # True if all caches were flushed, and no client has read and no entry was applied since. A
+        # node without a primary calls ``invalidate_all`` periodically, and this keeps it from
+        # repeating the flush.
         self._is_all_invalidated = False
-        # Redirections to and from other nodes.
+        # Handles CLIENT TRACKING REDIRECT when the two clients are on different nodes.
         self.redirects = Redirects(node, find, self._on_target_lost, lock=self.lock)
 
     def __len__(self) -> int:
@@ -124,8 +125,9 @@ class Tracker(ApplyObserver):
                 self.table.untrack(cache, keys[start : start + KEYS_PER_LOCK_MAX])
 
     def _set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
-        # Add the new target before removing the old one. They may be the same, and ``is_target``
-        # reads the dict without the lock.
+        # ``is_target`` reads ``_targets`` without the lock. So if the REDIRECT target stays the
+        # same, it must not be missing from the dict even briefly. Add the new target first, and
+        # remove the old one only if it differs.
         if mode.redirect:
             self._targets.setdefault(mode.redirect, {})[cache] = None
         if (old := cache.mode.redirect) and old != mode.redirect:
@@ -153,9 +155,9 @@ class Tracker(ApplyObserver):
             cache.invalidate_all()
 
     def skip_own_writes(self, cache: ClientCache, entries: range) -> None:
-        """For NOLOOP, drop the invalidations that the client's own writes have caused.
+        """For NOLOOP, drop the unsent invalidations that the client's own writes have caused.
 
-        ``entries`` are the indexes of log entries that hold only this client's writes.
+        ``entries`` has the indexes of log entries that hold only this client's writes.
         """
         if cache.mode.no_loop:
             with self.lock:
@@ -200,14 +202,17 @@ class Tracker(ApplyObserver):
         return client.id in self._targets or self.redirects.has_target(client.id)
 
     def send_pending_to_target(self, target: RedirectTarget) -> None:
-        """Send any waiting invalidations to a target that can now receive pushes."""
+        """Send the invalidations that waited until a REDIRECT target could receive pushes."""
         if self.is_target(target):
             with self.lock:
                 self._send_invalidations(self._targets.get(target.id, ()))
                 self.redirects.send_missed_flush(target)
 
     def on_target_closed(self, target: RedirectTarget) -> None:
-        """Handle a target's disconnect. Its last invalidations may not have arrived."""
+        """Handle the disconnect of a client that may be the REDIRECT target of others.
+
+        Its last invalidations may not have arrived, so the caches of those clients are invalidated.
+        """
         self.redirects.on_target_closed(target.id)
         self._on_target_lost(target.id)
 
@@ -217,8 +222,8 @@ class Tracker(ApplyObserver):
             with self.lock:
                 caches = [*self._targets.get(target_id, ())]
             for cache in caches:
-                # Untrack the keys, so that the client is notified only once, and not again when
-                # they change.
+                # Stop tracking the client's keys. It is told once, below, that its cache is
+                # invalid, and would otherwise be told again at each change of a key.
                 self._untrack_all(cache)
             with self.lock:
                 for cache in caches:

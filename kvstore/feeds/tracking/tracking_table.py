@@ -20,7 +20,8 @@ KEYS_MAX: Final = 1_000_000  # Redis' default
 KEYS_BYTES_MAX: Final = 64 << 20
 # The most pending invalidations per client. Beyond that, its whole cache is flushed.
 PENDING_MAX: Final = 10_000
-# Stands in for the log index of a change that no client wrote.
+# Used in place of a log index for a change that no client made, such as an eviction. NOLOOP then
+# never takes the change for the client's own.
 NO_CLIENT: Final = 0
 
 
@@ -58,7 +59,10 @@ class ClientCache:
         self.invalidated.clear()
 
     def skip_own_writes(self, entries: range) -> None:
-        """For NOLOOP, drop the invalidations caused only by these entries, which the client wrote."""
+        """Drop the unsent invalidations for keys that only these log entries have changed.
+
+        This is for NOLOOP. The entries hold the client's own writes.
+        """
         own = [key for key, ends in self.invalidated.items() if all(end in entries for end in ends)]
         for key in own:
             del self.invalidated[key]
@@ -76,7 +80,9 @@ class TrackingTable:
         self.tracked: dict[bytes, Caches] = {}  # by key, oldest first
         self.items_count = 0  # (key, client) pairs
         self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
-        self._prefix_lengths = Counter[int]()  # a key is looked up once for each length
+        # How many prefixes there are of each length. To find a changed key's prefixes, its start is
+        # looked up once for each of these lengths.
+        self._prefix_lengths = Counter[int]()
         self._bytes = 0  # the total size of the tracked key names
 
     def set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
@@ -152,7 +158,9 @@ class TrackingTable:
         caches, remaining = self.tracked[key], []
         _queue_invalidation(caches, key, index, invalidated)
         for cache in caches:
-            # A NOLOOP client may have written the key itself and cached the value, so it stays tracked.
+            # Normally a key is no longer tracked once it is invalidated. But a NOLOOP client gets
+            # no invalidation if the write was its own, and may cache the written value. So keep
+            # tracking the key for it until an invalidation is really sent.
             if cache.mode.no_loop and index != NO_CLIENT:
                 remaining.append(cache)
             else:
@@ -160,7 +168,7 @@ class TrackingTable:
         self._set_trackers(key, tuple(remaining))
 
     def _set_trackers(self, key: bytes, caches: Caches) -> None:
-        """Replace the caches that track a key with this subset of them."""
+        """Keep tracking a key only for ``caches``, which must be among those that track it now."""
         self.items_count -= len(self.tracked[key]) - len(caches)
         if caches:
             self.tracked[key] = caches
