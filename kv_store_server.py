@@ -57,6 +57,7 @@ from kvstore.daemon import daemon, log_output, start_checks
 from kvstore.daemon.last_flags import write_last_flags
 from kvstore.daemon.role_log import RoleLog
 from kvstore.execution.executor import answer_admin_request
+from kvstore.health.long_steps import Step, StepProgress
 from kvstore.http.server import HttpServer
 from kvstore.in_place_of_redis.redis_data import (
     RedisDataError,
@@ -72,7 +73,7 @@ from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.persistence.state_schema import StateDbError, StateHeader, keep_temporary_files_in
 from kvstore.server_commands import replicated_config
-from kvstore.server_commands.admin_commands import NodeRole
+from kvstore.server_commands.admin_commands import NodeRole, running_step
 from kvstore.server_commands.advertised_master import MasterAdvertiser
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
@@ -433,6 +434,7 @@ class Server:
                 _pause,
                 self._file_users,
                 load if self._has_redis_data else None,
+                _exit_if_stopped,
             )
         except BaseException:  # also SystemExit, if this node is stopped while it waits
             self._clients.remove_unix_socket()
@@ -447,8 +449,13 @@ class Server:
         finish_load(self._settings)
         if self._http is not None:
             self._http.startup_status = partial(own_loading_text, self._settings.data_dir)
-        with report_load_progress(self._settings.data_dir, self._clock) as progress:
-            return StoreMachine(self._state, self._clock, progress)
+        directory = self._settings.data_dir
+        try:
+            with report_load_progress(directory, self._clock, _exit_if_stopped) as progress:
+                return StoreMachine(self._state, self._clock, progress)
+        except SystemExit:  # A stop does not wait for minutes until the load is complete.
+            self._clients.remove_unix_socket()
+            raise
 
     def _report_load_to_peers(self, identity: Identity) -> None:
         """Tell the members that ask that this node is loading its state, until it serves them."""
@@ -457,11 +464,11 @@ class Server:
         self._peers.start_accepting(identity)
 
     def _load_redis_data(self, listener: UnjoinedNodeListener) -> StateHeader:
-        def on_progress(text: str) -> None:
-            listener.waits_for = text
+        def on_progress(text: str, step: StepProgress) -> None:
+            listener.waits_for, listener.progress = text, lambda: step
             _exit_if_stopped()
 
-        on_progress("this node is loading Redis' data")
+        on_progress("this node is loading Redis' data", StepProgress(Step.READING_REDIS))
         return load_redis_data(self._settings, self._state, self._clock, on_progress)
 
     def run(self) -> int:
@@ -512,6 +519,7 @@ class Server:
         me = joining_member(self._node.identity, settings)
         listener = UnjoinedNodeListener(me, settings, self._clock)
         listener.waits_for, listener.has_log = reason, self._node.status().last_index > 0
+        listener.progress = partial(running_step, self._service)
         if self._http is not None:
             self._http.startup_status = lambda: listener.waits_for
         listener.open(*self._clients.sockets)

@@ -38,6 +38,7 @@ USER 1000
 ENV SQLITE_TMPDIR=/data
 VOLUME /data
 EXPOSE 6379
-HEALTHCHECK --interval=10s --timeout=10s --start-period=5m CMD ["python", "-m", "kvstore.cli.container_health"]
+# A new node takes up to ten minutes to copy ten million keys. The start period ends as soon as it serves.
+HEALTHCHECK --interval=10s --timeout=10s --start-period=20m CMD ["python", "-m", "kvstore.cli.container_health"]
 # kvstore/settings/container.py reads what follows --container.
 ENTRYPOINT ["tini", "-s", "--", "kv-store-server", "--data-dir=/data", "--host=*", "--container"]

@@ -28,7 +28,9 @@ x-node: &node
     interval: 5s
     timeout: 5s
     retries: 3
-    start_period: 1m
+    # A new node takes up to ten minutes to copy ten million keys. This period ends as soon as it is ready.
+    start_period: 20m
+  stop_grace_period: 5m
 
 services:
   # Makes the image, and once a random secret and password.

@@ -39,9 +39,9 @@ END_OF_TEXT
 
 CLONE=$(dirname "$(dirname "$(realpath "$0")")")
 PORT=6379
-# A node gets an hour to load or copy its data. After each round, the script says what is missing.
+# After each round of a wait, the script says what is missing. It gives up after so many rounds without progress.
 ROUND_S=10
-ROUNDS_MAX=360
+STALLED_ROUNDS_MAX=60
 
 # ---- Checks, which come before any change ---------------------------------------------------------
 
@@ -125,17 +125,39 @@ copy_settings() {  # HOST TARGET
         run_on "$1" "chown -R kv-store /etc/kv-store; chmod 644 $2"
 }
 
+load_progress() {  # HOST
+    # A node answers nobody while it loads its data, but keeps "PID LOADED TOTAL" in this file.
+    local loaded total
+    read -r _ loaded total < <(run_on "$1" "cat /var/lib/kv-store/load-progress" 2>/dev/null) &&
+        [[ $loaded$total =~ ^[0-9]+$ ]] && ((total > 0)) && echo $((100 * loaded / total))
+}
+
 wait_for() {  # HOST
-    local round report said=
-    echo "Waiting until $1 has loaded its data and all nodes have caught up, for up to an hour."
-    for ((round = 0; round < ROUNDS_MAX; round++)); do
+    local report waiting said= percent first_percent= first_s stalled_rounds=0 mark marks=
+    echo "Waiting until $1 has loaded its data and all nodes have caught up."
+    while ((stalled_rounds++ < STALLED_ROUNDS_MAX)); do
         report=$(kv-cluster status --wait --timeout $ROUND_S --endpoints "$1:$PORT" 2>&1) && return
         if ! run_on "$1" "systemctl is-active --quiet kv-store"; then
             report+=$'\n'"The node on $1 does not run, or ssh can't reach its machine."
             break
         fi
-        [[ $report == "$said" ]] || echo "Still waiting: ${report#*not ready in time: }"
-        said=$report
+        waiting=${report#*not ready in time: }
+        waiting=${waiting%" That node's log may say why."}
+        if percent=$(load_progress "$1"); then
+            waiting="$1 is loading its data: $percent%"
+            if [[ $first_percent ]] && ((percent > first_percent)); then
+                waiting+=", about $(((SECONDS - first_s) * (100 - percent) / (percent - first_percent))) s left"
+            else
+                first_percent=$percent first_s=$SECONDS
+            fi
+        fi
+        # Only a new percentage of a step is progress. A node that begins again and again is stuck.
+        mark="<${waiting%%\%*}>"
+        if [[ $waiting == *%* && $marks != *"$mark"* ]]; then
+            marks+=$mark stalled_rounds=0
+        fi
+        [[ $waiting == "$said" ]] || echo "Still waiting: $waiting"
+        said=$waiting
     done
     echo "$report" >&2
     return 1

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -45,10 +46,11 @@ from kvstore.bootstrap.bootstrap_answers import (
 )
 from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
 from kvstore.errors import AccessError, BadRequestError
+from kvstore.persistence.load_progress import own_load_step, report_load_progress
 from kvstore.persistence.snapshots import check_backup_is_complete
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import restore_backup
-from kvstore.persistence.state_schema import StateDbError, StateHeader
+from kvstore.persistence.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError, Settings
@@ -205,12 +207,14 @@ def enter_cluster(
     pause: Callable[[], None],
     users: Sequence[User],
     load: Callable[[], StateHeader] | None = None,
+    check_stop: Callable[[], None] = lambda: None,
 ) -> Identity:
     """Restore, join or found a cluster. Returns the identity, now with the cluster's id.
 
     The id is saved last, so no other node knows of a cluster whose creation was interrupted. The
     ``users`` are among the first entries of an empty cluster, which are written all at once.
-    With ``load``, a new cluster begins with the state that it saves.
+    With ``load``, a new cluster begins with the state that it saves. ``check_stop`` is called
+    often during a restore, and may raise an exception to end it.
     Raises JoinError, ConfigError, StateDbError, or what ``load`` raises.
     """
     me, settings = listener.me, listener.settings
@@ -232,7 +236,9 @@ def enter_cluster(
             if without:
                 log.warning("restoring without %s: no answer", ", ".join(map(str, without)))
             listener.waits_for = RESTORING
-            _restore(disk, state, me, settings)
+            listener.progress = partial(own_load_step, settings.data_dir)
+            with report_load_progress(settings.data_dir, listener.clock, check_stop) as progress:
+                _restore(disk, state, me, settings, progress)
             cluster_id = restored_cluster_id(new_id(), backup)
         case Found():
             if load:
@@ -381,12 +387,14 @@ class _FileReader:
 # ---- The first entries ---------------------------------------------------------------------------
 
 
-def _restore(disk: ReplicationLog, state: StateDb, me: Member, settings: Settings) -> None:
+def _restore(
+    disk: ReplicationLog, state: StateDb, me: Member, settings: Settings, progress: LoadProgress
+) -> None:
     """Make the backup this node's state, and the node the only member of a cluster."""
     path = settings.restore_from
     assert path is not None
     try:
-        header = restore_backup(path, state)
+        header = restore_backup(path, state, progress)
     except StateDbError as error:  # which names the copy in the data directory
         raise StateDbError(path, error.reason, _BAD_BACKUP_ADVICE) from error
     reset_log_after(disk, header.applied_index, header.applied_term)

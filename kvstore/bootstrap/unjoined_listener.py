@@ -21,6 +21,7 @@ from kvstore.bootstrap.bootstrap_answers import UnjoinedNode
 from kvstore.commands.request_parser import RequestParser
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import KVError, NoPrimaryError
+from kvstore.health.long_steps import StepProgress
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import LOADING, encode_reply
 from kvstore.server_commands import admin_commands
@@ -54,6 +55,8 @@ class UnjoinedNodeListener:
         self.settings = settings
         self.waits_for = "this node is looking for a cluster"
         self.is_loading = False  # whether it waits for Redis' data to be loaded
+        # It returns the long step that this node is in, if any. Any thread may call it.
+        self.progress: Callable[[], StepProgress | None] = lambda: None
         self.has_log = False  # whether it is a member with entries that it has yet to apply
         self.old_member: Address | None = None  # whose cluster is in the way of a restore
         # Gets the member id and the address of a node that asks to join, on a peer's thread.
@@ -136,7 +139,12 @@ class UnjoinedNodeListener:
             identity = Identity("", self.me.member_id, self.me.node_id)
             uptime_s = self.clock.now_s() - self._began_s
             fields = admin_commands.unjoined_fields(
-                identity, self.waits_for, self.settings, uptime_s, is_loading=self.is_loading
+                identity,
+                self.waits_for,
+                self.settings,
+                uptime_s,
+                is_loading=self.is_loading,
+                progress=self.progress(),
             )
             # It shows no cluster id, or clients would take its empty list of members for the truth.
             fields["has_data"] = self.has_log or self.is_loading

@@ -54,7 +54,7 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
     elif options.action == "version":
         print_line(version_text())
     elif options.action == "verify":
-        report_verification(Path(options.operands[0]), print_line)
+        report_verification(Path(options.operands[0]), print_line, progress_printer())
     elif options.action == "certs":
         _make_certificates(options)
     elif options.endpoints and not _variable_names_local_cluster(options, server_script):

@@ -20,6 +20,7 @@ gives before-upgrade two more variables: MAY_BE_FIRST_SYNC and PASSWORD_IS_RANDO
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import shutil
 import sys
@@ -34,6 +35,7 @@ from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import KVError
 from kvstore.health.cluster_checks import ClusterStatus, able_voters
+from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import use_login
 from kvstore.manager.pod_cluster import PodCluster, dns_failure, has_no_cluster
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
@@ -51,6 +53,9 @@ POLL_S: Final = 1.0
 # A cluster that is not seen to serve for so long has no service to lose. An election is much
 # shorter, and a changed secret reaches all pods in about a minute.
 OUTAGE_S_MAX: Final = 120.0
+# The jobs before an upgrade or a rollback are killed after 240 s, because they must not remove a
+# member once Helm has given up. They stop waiting in time to say which node is not ready, and why.
+JOB_WAIT_S_MAX: Final = 180.0
 _NO_CLUSTER: Final = "There is no cluster yet, so nothing is checked."
 _SKIP: Final = "skip this hook (helm: --no-hooks; Argo CD: sync with --strategy apply)"
 
@@ -130,11 +135,12 @@ def before_stop(
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
     """Wait until the cluster can do without this pod's node."""
-    served_s, reported = clock(), ""
+    outage, reported = Deadline(clock, OUTAGE_S_MAX), ""
     while reason := stop_risk(status := get_status(), pod):
         if status.healthy or (dns_failure(status) and is_node_serving()):
-            served_s = clock()
-        elif clock() > served_s + OUTAGE_S_MAX:
+            outage = Deadline(clock, OUTAGE_S_MAX)
+        outage.extend_on_progress(status)  # The node that is loading may restore the majority.
+        if outage.has_passed:
             return
         if reason != reported:
             report(f"{pod} keeps running for now: {reason}.")
@@ -244,7 +250,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     endpoints, login = parse_endpoints(env["KV_ENDPOINTS"], Login.from_environment())
     use_login(login)
     password_file = login.password_file or PASSWORD_FILE
-    cluster = PodCluster(endpoints, password_file.with_name("cluster-secret"))
+    limit_s = JOB_WAIT_S_MAX if args.hook in ("before-upgrade", "before-rollback") else math.inf
+    cluster = PodCluster(endpoints, password_file.with_name("cluster-secret"), limit_s=limit_s)
     stateful_set = endpoints[0].host.partition(".")[0].removesuffix("-0")
     try:
         if args.hook == "before-start":

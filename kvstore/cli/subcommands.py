@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.client.login import parse_endpoints
+from kvstore.health.long_steps import STALLED_S
+from kvstore.manager.deadline import TIMEOUT_S_DEFAULT
 from kvstore.manager.local_node_registry import NODES_DEFAULT
 from kvstore.manager.manager import BASE_PORT_DEFAULT
 from kvstore.manager.node_client import current_login, use_login
-from kvstore.manager.remote_cluster import START_TIMEOUT_S
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE
@@ -69,7 +70,7 @@ class Flag:
 
 
 FLAGS: Final[Mapping[str, Flag]] = {
-    "--timeout": Flag("SECONDS", _parse_seconds, START_TIMEOUT_S),
+    "--timeout": Flag("SECONDS", _parse_seconds),
     "--nodes": Flag("N", int),
     "--base-port": Flag("PORT", int),
     "--data-dir": Flag("DIR", Path),
@@ -109,7 +110,8 @@ class Subcommand:
 
 _LOCAL: Final = {
     "--data-dir": f"Directory of the cluster's data and logs. (default: {DATA_DIR_DEFAULT})",
-    "--timeout": f"How long to wait for a node or a change. (default: {START_TIMEOUT_S:g})",
+    "--timeout": "How long to wait for a node or a change that makes no progress. "
+    f"(default: {TIMEOUT_S_DEFAULT:g}, or {STALLED_S:g} while a node copies or loads data)",
 }
 _LOCAL_OR_REMOTE: Final = {
     "--endpoints": f"One or more nodes of a cluster on any machines. Without a port, {DEFAULT_PORT}. "
@@ -154,6 +156,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             "--watch": "Show the status live until Ctrl-C.",
             "--cluster-secret-file": f"Ask {_WITH_SECRET}",
             **_LOCAL_OR_REMOTE,
+            "--timeout": "The longest that --wait may take. (default: while nodes make progress)",
         },
     ),
     "stop": Subcommand(

@@ -16,6 +16,7 @@ from typing import Final
 
 from kvstore.aliases import STATUS_MEMBERS
 from kvstore.health.codes import NOBODY_HEARS_CURE, OLD_MEMBER_CURE, Code, Severity
+from kvstore.health.long_steps import Step, StepProgress, progress_text
 from kvstore.health.node_checks import loading_text
 from kvstore.health.problems import (
     Problem,
@@ -303,6 +304,20 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
     }
 
 
+def long_step(status: ClusterStatus, node: NodeReport) -> StepProgress | None:
+    """The long step that keeps this node from being ready, if there is one."""
+    if node.loading is not None:
+        return StepProgress(Step.LOADING, node.loading)
+    if node.progress and node.progress.step != Step.PREPARING:  # The sender serves meanwhile.
+        return node.progress
+    if node.installing is None or not (node.alive or node.overloaded or node.heard_by):
+        return None
+    if node.installing:
+        return StepProgress(Step.RECEIVING, node.installing)
+    sender = next((each.progress for each in status.nodes if each.node_id == status.primary), None)
+    return StepProgress(Step.AWAITING_COPY, sender.share if sender else None)
+
+
 # ---- The problems --------------------------------------------------------------------------------
 
 
@@ -358,6 +373,9 @@ def _unready_nodes(
     reasons = [(node, _absence_code(node), node.problem) for node in rows if node.problem]
     if status.primary is not None:
         reasons += [(n, *_unready_reason(status, n, committed)) for n in rows if not n.problem]
+    else:
+        steps = ((n, long_step(status, n)) for n in rows if not n.problem)
+        reasons += [(n, Code.CATCHING_UP, progress_text(step)) for n, step in steps if step]
     found = [
         Problem.of(code, f"{n.node_id} {text}", n.node_id) for n, code, text in reasons if text
     ]
@@ -397,8 +415,8 @@ def _is_known_to_run(node: NodeReport) -> bool:
 
 def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> tuple[Code, str]:
     """Why a node that answers is not ready. The text is empty if it is."""
-    if node.installing is not None:
-        return Code.CATCHING_UP, f"is copying the data: {node.installing:.0%}"
+    if progress := long_step(status, node):
+        return Code.CATCHING_UP, progress_text(progress)
     if not (node.voter or node.learner):
         return Code.CATCHING_UP, "is not a voter yet"
     if (node.applied_index or 0) < committed and not node.locked:

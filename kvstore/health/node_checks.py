@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from kvstore.health.codes import Code
+from kvstore.health.long_steps import Step, StepProgress, progress_text
 from kvstore.health.problems import Problem, version_problems
 from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_duration
@@ -206,7 +207,7 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
 
 def loading_text(share: float) -> str:
     """What is said, after its name, of a node that has loaded this share of its keys."""
-    return f"is loading its data: {share:.0%}" if share else "is starting"
+    return progress_text(StepProgress(Step.LOADING, share)) if share else "is starting"
 
 
 def _is_gone(member: MemberStatus) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from kvstore.aliases import NODE_REPORT_MEMBERS
 from kvstore.health.codes import Code
+from kvstore.health.long_steps import StepProgress, parse_progress
 from kvstore.health.problems import Problem, from_json
 from kvstore.settings.address import Address
 from kvstore.text import manual_links
@@ -67,6 +68,7 @@ class NodeReport:
     heard_by: str | None = None  # a node that reaches it, although it does not answer this tool
     restore_waits_for: str | None = None  # the address of a node whose cluster is in the way
     has_uncounted_data: bool = False  # a log or a dump that ``keys`` does not count yet
+    progress: StepProgress | None = None  # the long step that the node itself reports
 
     @property
     def address(self) -> Address:
@@ -135,6 +137,7 @@ class NodeReport:
             restore_waits_for=str(status.get("restore_waits_for") or "") or None,
             has_uncounted_data=status.get("has_data") is True
             or (not primary and (integer_or_none("last_index") or 0) > number("applied_index")),
+            progress=parse_progress(status.get("progress")),
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
             own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,

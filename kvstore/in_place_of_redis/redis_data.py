@@ -24,6 +24,7 @@ from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.data.rdb.serialization import RdbError
+from kvstore.health.long_steps import Step, StepProgress
 from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
 from kvstore.in_place_of_redis.readers.aof_reader import AofError
 from kvstore.in_place_of_redis.readers.layout import FoundFiles, find_files
@@ -273,7 +274,10 @@ def _aof_roots(settings: Settings, found: FoundFiles) -> list[Path]:
 
 
 def load_redis_data(
-    settings: Settings, state: StateDb, clock: Clock, on_progress: Callable[[str], None]
+    settings: Settings,
+    state: StateDb,
+    clock: Clock,
+    on_progress: Callable[[str, StepProgress], None],
 ) -> StateHeader:
     """Make Redis' data the saved state of a directory that belongs to no cluster yet.
 
@@ -292,7 +296,7 @@ def load_redis_data(
 
 
 def _read_redis_data(
-    settings: Settings, clock: Clock, on_progress: Callable[[str], None]
+    settings: Settings, clock: Clock, on_progress: Callable[[str, StepProgress], None]
 ) -> tuple[_Load, KeyValueStore, list[KnownFile]]:
     """Read Redis' data into memory, and change no file. Raises RedisDataError or OSError."""
     found, record = find_files(settings.redis_files), KnownFiles(settings.data_dir)
@@ -413,7 +417,7 @@ class _Load:
         settings: Settings,
         paths: Sequence[Path],
         clock: Clock,
-        on_progress: Callable[[str], None],
+        on_progress: Callable[[str, StepProgress], None],
     ) -> None:
         self._settings = settings
         self._paths = paths
@@ -474,7 +478,8 @@ class _Load:
 
     def _report(self, step: str, share: float | None = None) -> None:
         progress = step if share is None else f"{step}, {share:.0%}"
-        self._on_progress(f"this node is loading Redis' data ({progress})")
+        named = StepProgress(Step.READING_REDIS if step == "reading" else Step.SAVING_REDIS, share)
+        self._on_progress(f"this node is loading Redis' data ({progress})", named)
         if self._clock.now_s() - self._logged_s >= LOG_INTERVAL_S:
             self._logged_s = self._clock.now_s()
             log.info("loading Redis' data (%s) keys=%d", progress, len(self._replay.store))

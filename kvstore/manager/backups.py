@@ -12,12 +12,15 @@ import socket
 import ssl
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.backups.log_replay import apply_log
+from kvstore.health.long_steps import Step, StepProgress, parse_progress
+from kvstore.manager.deadline import Deadline, TimeLeft
 from kvstore.manager.node_client import (
     REPLY_BYTES_MAX,
     RefusedError,
@@ -31,37 +34,40 @@ from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.settings.address import Address
 from kvstore.system.background_process import in_background, start_module
 from kvstore.text.manual_links import cluster_command
-from kvstore.text.progress_reports import ManagerError, Report, pluralize
+from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 IDLE_TIMEOUT_S: Final = 60.0
-# A node copies its state before it sends the first byte, which takes seconds for each million keys.
-# While it answers other requests, it gets this many idle timeouts for that.
-COPY_TIMEOUTS_MAX: Final = 30
+# A node copies its state before it sends the first byte. While it answers other requests, the copy
+# may go this long without progress: it may wait for a compaction, and older nodes report none.
+COPY_STALLED_S: Final = 1800.0
+COPY_POLL_S: Final = 2.0
 COPY_BYTES: Final = 1024**2
 BACKGROUND_BYTES_MIN: Final = 16 * 1024**2
+_CHECKING: Final = "checking the backup"
 
 
-def verify(path: Path) -> str:
+def verify(path: Path, progress: Report = silent) -> str:
     """Describe the content of a backup. Raises ManagerError unless every byte of it is intact."""
-    return _describe(_verified_header(path))
+    return _describe(_verified_header(path, progress))
 
 
-def report_verification(path: Path, report: Report) -> None:
+def report_verification(path: Path, report: Report, progress: Report = silent) -> None:
     """``verify`` a backup, and report its content and its time."""
-    header = _verified_header(path)
+    header = _verified_header(path, progress)
     report(f"{path} is intact: {_describe(header)}.")
     if header.last_stamp_ms:
         unix_ms = header.last_stamp_ms + header.cluster_level.clock_offset_ms
         report(f"Its last entry is from {format_time(unix_ms)}.")
 
 
-def _verified_header(path: Path) -> StateHeader:
+def _verified_header(path: Path, progress: Report) -> StateHeader:
+    show = _share_reporter(_CHECKING, progress)
     try:
         if not path.is_file():
             raise ManagerError(f"{path} is not a file")
-        header = verify_backup(path)
+        header = verify_backup(path, lambda done, total: show(done / max(total, done, 1)))
     except StateDbError as error:
         with path.open("rb") as file:
             if file.read(1) == b"{":
@@ -75,21 +81,33 @@ def _verified_header(path: Path) -> StateHeader:
     return header
 
 
-def _verify_in_background(path: Path) -> str:
+def _verify_in_background(path: Path, progress: Report) -> str:
     """``verify`` at a low priority if that takes long: a node may share this machine. Raises OSError too."""
     if path.stat().st_size >= BACKGROUND_BYTES_MIN:
         args = str(path.absolute()), str(os.getpid())
-        with start_module(__name__, args, stderr=subprocess.DEVNULL) as child:
+        show = _share_reporter(_CHECKING, progress)
+        with start_module(
+            __name__, args, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        ) as child:
+            for line in child.stdout or ():
+                show(float(line))
             if child.wait() == 0:
                 return _describe(read_header(path))
-    return verify(path)  # which also says what the child has found
+    return verify(path, progress)  # which also says what the child has found
 
 
 def _describe(header: StateHeader) -> str:
     return f"{pluralize(header.keys, 'key')}, the state after entry {header.applied_index}"
 
 
-def receive_backup(source: Address, path: Path, progress: Report, *, whole: bool) -> str:
+def receive_backup(
+    source: Address,
+    path: Path,
+    progress: Report,
+    *,
+    whole: bool,
+    clock: Callable[[], float] = time.monotonic,
+) -> str:
     """Write a node's backup to ``path``; returns a description of it.
 
     ``whole`` adds the entries that the node has not applied. Raises ManagerError, and then ``path``
@@ -98,13 +116,13 @@ def receive_backup(source: Address, path: Path, progress: Report, *, whole: bool
     partial = path.with_name(f"{path.name}.partial")
     log = path.with_name(f"{path.name}.log.partial")
     try:
-        _download(source, partial, log if whole else None, progress)
+        _download(source, partial, log if whole else None, progress, clock)
         if whole:
             progress("applying the rest of its log")
             with log.open("rb") as file:
                 apply_log(partial, _read_chunks(file))
-        progress("checking what has arrived")
-        found = _verify_in_background(partial)
+        progress(_CHECKING)
+        found = _verify_in_background(partial, progress)
         partial.replace(path)
         sync_directory(path.parent)
     except (
@@ -121,7 +139,9 @@ def receive_backup(source: Address, path: Path, progress: Report, *, whole: bool
     return found
 
 
-def _download(source: Address, state: Path, log: Path | None, progress: Report) -> None:
+def _download(
+    source: Address, state: Path, log: Path | None, progress: Report, clock: Callable[[], float]
+) -> None:
     """Write the node's state, synced to disk, and the rest of its log if there is a file for it."""
     with (
         create_owner_only_file(state) as file,
@@ -129,12 +149,14 @@ def _download(source: Address, state: Path, log: Path | None, progress: Report) 
         connection.makefile("rb") as stream,
     ):
         connection.sendall(b"BACKUP WHOLE\n" if log else b"BACKUP\n")
-        first_byte = _await_first_byte(connection, source, progress)
+        first_byte = _await_first_byte(connection, source, progress, clock)
         size = parse_reply(first_byte + stream.readline(REPLY_BYTES_MAX)).get("bytes")
+        show = _share_reporter(f"receiving {_format_mib(size)}", progress, clock)
         while length := _read_length(stream):
             while length:
                 length -= file.write(_read_exactly(stream, min(length, COPY_BYTES)))
-            progress(f"received {_format_mib(file.tell())} of {_format_mib(size)}")
+            if isinstance(size, int) and size >= file.tell():
+                show(file.tell() / size)
         file.flush()
         sync(file.fileno())
         if log:
@@ -144,15 +166,47 @@ def _download(source: Address, state: Path, log: Path | None, progress: Report) 
                 log_file.write(bytes(4))
 
 
-def _await_first_byte(connection: socket.socket, source: Address, progress: Report) -> bytes:
-    """Wait until the node has copied its state. Raises OSError if it hangs, or takes too long."""
-    for _ in range(COPY_TIMEOUTS_MAX):
+def _share_reporter(
+    step: str, progress: Report, clock: Callable[[], float] = time.monotonic
+) -> Callable[[float], None]:
+    """A callback that reports this step with the share that it is given, and the time left."""
+    time_left = TimeLeft(clock)
+
+    def show(share: float) -> None:
+        progress(f"{step}: {share:.0%}{time_left.text(share)}")
+
+    return show
+
+
+def _await_first_byte(
+    connection: socket.socket, source: Address, progress: Report, clock: Callable[[], float]
+) -> bytes:
+    """Wait until the node has copied its state. Raises OSError if it hangs, or gets no further."""
+    deadline, answered_s = Deadline(clock, COPY_STALLED_S), clock()
+    connection.settimeout(COPY_POLL_S)
+    while not deadline.has_passed:
         with suppress(TimeoutError):
-            return connection.recv(1)
-        with suppress(RefusedError):  # that is an answer too
-            query_node(source, "STATUS")
-        progress(f"{source} is still copying its state")
+            first_byte = connection.recv(1)
+            connection.settimeout(IDLE_TIMEOUT_S)
+            return first_byte
+        try:
+            step = _copy_progress(source)
+        except OSError:  # A busy node may miss an answer.
+            if clock() > answered_s + IDLE_TIMEOUT_S:
+                raise
+        else:
+            answered_s = clock()
+            progress(deadline.extend_on_step(str(source), step))
     raise TimeoutError(f"{source} has not finished the copy of its state. Check its disk")
+
+
+def _copy_progress(source: Address) -> StepProgress:
+    """How much of its state the node has copied. Raises OSError if it does not answer."""
+    with suppress(RefusedError):  # That is an answer too.
+        step = parse_progress(query_node(source, "STATUS").get("progress"))
+        if step and step.step == Step.PREPARING:
+            return step
+    return StepProgress(Step.PREPARING)
 
 
 def _read_chunks(stream: BinaryIO) -> Iterator[bytes]:
@@ -176,9 +230,13 @@ def _format_mib(count: object) -> str:
 
 
 def main() -> None:
-    """Verify a backup, as the child of ``_verify_in_background``."""
+    """Verify a backup, as the child of ``_verify_in_background``, which reads the printed shares."""
+
+    def print_share(done: int, total: int) -> None:
+        os.write(sys.stdout.fileno(), b"%f\n" % (done / max(total, done, 1)))
+
     with in_background(int(sys.argv[2])):
-        verify_backup(Path(sys.argv[1]))
+        verify_backup(Path(sys.argv[1]), print_share)
 
 
 if __name__ == "__main__":

@@ -32,8 +32,10 @@ import psutil
 from kvstore.aliases import MANAGER_MEMBERS
 from kvstore.bootstrap.unused_data_dirs import unused_data_in
 from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.health.long_steps import STALLED_S, Step, StepProgress
 from kvstore.health.reports import MemberReport
 from kvstore.manager import backups
+from kvstore.manager.deadline import Deadline
 from kvstore.manager.local_node_registry import LocalNode, LocalNodes
 from kvstore.manager.node_client import query_node
 from kvstore.manager.point_in_time import PointInTimeRestore
@@ -42,9 +44,7 @@ from kvstore.manager.processes import NodeProcesses, RestartBackoff, Spawn, desc
 from kvstore.manager.remote_cluster import (
     MONITOR_INTERVAL_S,
     POLL_S,
-    START_TIMEOUT_S,
     ClusterOperator,
-    Deadline,
     quorum_risk,
 )
 from kvstore.manager.status import collect_status
@@ -96,6 +96,9 @@ class ClusterManager(ClusterOperator):
     is, and ``start`` adds nodes if there are fewer than ``nodes``. ``base_port=None`` takes free
     ports. With ``witness`` the last new node is a witness. ``server_args`` go to every node. Raises
     ConfigError if the nodes would refuse their settings.
+
+    ``start_timeout_s`` is the time that a node may go without progress. A node that is told to stop
+    is killed after ``stop_timeout_s``. By default it gets longer if it is still working.
     """
 
     def __init__(
@@ -110,15 +113,20 @@ class ClusterManager(ClusterOperator):
         clock: Callable[[], float] = time.monotonic,
         python: str = sys.executable,
         server_script: Path = SERVER_SCRIPT,
-        start_timeout_s: float = START_TIMEOUT_S,
-        stop_timeout_s: float = STOP_TIMEOUT_S,
+        start_timeout_s: float | None = None,
+        stop_timeout_s: float | None = None,
     ) -> None:
         super().__init__(clock=clock, timeout_s=start_timeout_s)
         self.data_dir = data_dir
         self.server_script = server_script
         self._python = python
         self._local = LocalNodes(nodes, base_port, data_dir, server_args, clock, witness=witness)
-        self._processes = NodeProcesses(spawn, clock, stop_timeout_s)
+        if stop_timeout_s is None:
+            self._processes = NodeProcesses(
+                spawn, clock, STOP_TIMEOUT_S, busy_timeout_s=start_timeout_s or STALLED_S
+            )
+        else:
+            self._processes = NodeProcesses(spawn, clock, stop_timeout_s)
         self._restarts: defaultdict[str, RestartBackoff] = defaultdict(RestartBackoff)  # by node id
 
     @property
@@ -390,11 +398,17 @@ class ClusterManager(ClusterOperator):
 
     def _await_bootstrap(self, node: LocalNode, deadline: Deadline, progress: Report) -> None:
         """Wait until the first node has bootstrapped the cluster, and record the cluster."""
-        while not (cluster_id := self._processes.inspect(node).cluster_id):
+        while not (row := self._processes.inspect(node)).cluster_id:
             self._check_alive((node,))
-            progress(f"{node.node_id} creates the cluster")
-            self._sleep_or_time_out(deadline, f"{node.node_id} has not created the cluster")
-        self._local.record_cluster(cluster_id)
+            step = ""
+            if row.loading is not None:  # It is starting, or it loads the backup of a restore.
+                step = deadline.extend_on_step(
+                    node.node_id, StepProgress(Step.LOADING, row.loading)
+                )
+            progress(step if row.loading else f"{node.node_id} creates the cluster")
+            stuck = step if row.loading else f"{node.node_id} has not created the cluster"
+            self._sleep_or_time_out(deadline, stuck)
+        self._local.record_cluster(row.cluster_id)
 
     def _await_all(self, report: Report, deadline: Deadline, progress: Report) -> None:
         """Wait until all nodes are ready. Forget those that turn out to have been removed."""
@@ -411,12 +425,11 @@ class ClusterManager(ClusterOperator):
     def _await_ready(
         self, nodes: Sequence[LocalNode], deadline: Deadline, progress: Report
     ) -> ClusterStatus:
-        """``await_ready`` for these nodes, which fails when one exits, and waits while one loads."""
+        """``await_ready`` for these nodes, which fails when one exits."""
 
         def check(status: ClusterStatus) -> None:
             self._check_alive(nodes)
             self._check_membership(nodes, status)
-            deadline.extend_on_progress(status)
 
         names = [node.node_id for node in nodes]
         return self._await_ready_until(deadline, names, progress, check)
@@ -674,7 +687,7 @@ class ClusterManager(ClusterOperator):
                 break
             self._check_alive([node])
             deadline.extend_on_progress(status)
-            progress(f"{node.node_id} {row.problem}")
+            progress(deadline.with_time_left(f"{node.node_id} {row.problem}"))
             self._sleep_or_time_out(deadline, f"{node.node_id} {row.problem}")
         if not status.has_lost_majority:
             self._await_caught_up(node, progress)
@@ -827,7 +840,7 @@ class ClusterManager(ClusterOperator):
         Raises ManagerError if an old cluster has data here; with ``force`` that is set aside.
         """
         progress("checking the backup")
-        found = backups.verify(path)  # before anybody stops a cluster for it
+        found = backups.verify(path, progress)  # before anybody stops a cluster for it
         with self._local.locked():
             self._resolve_interrupted_restore(report, is_repeated=True)
             self._check_may_restore(force)

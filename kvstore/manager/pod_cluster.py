@@ -7,6 +7,7 @@ Rule 2: a pod that DNS does not know is not there. A pod about which DNS does no
 
 from __future__ import annotations
 
+import math
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,8 +17,9 @@ from typing import Final
 
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.manager.acl_users import RepairUnsupportedError
+from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import query_node, use_cluster_secret
-from kvstore.manager.remote_cluster import START_TIMEOUT_S, ClusterOperator
+from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.secret_login import ClusterSecret
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError, Report
@@ -50,9 +52,15 @@ class PodCluster(ClusterOperator):
     """Operates the nodes of a StatefulSet from one of its pods, or from a job."""
 
     def __init__(
-        self, endpoints: Sequence[Address], secret_file: Path, timeout_s: float = START_TIMEOUT_S
+        self,
+        endpoints: Sequence[Address],
+        secret_file: Path,
+        timeout_s: float | None = None,
+        limit_s: float = math.inf,
     ) -> None:
+        """No wait goes on for longer than ``limit_s`` from now, whatever progress the nodes make."""
         super().__init__(endpoints, timeout_s=timeout_s)
+        self._limit_at_s = self._clock() + limit_s
         self._secret_file = secret_file
         self._uses_secret = True  # what worked last: a closed port costs a timeout each time
 
@@ -67,6 +75,11 @@ class PodCluster(ClusterOperator):
                     return other
             self._choose_login(uses_secret=self._uses_secret)
         return status
+
+    def _deadline(self, within_s: float | None = None) -> Deadline:
+        if within_s is not None:
+            return super()._deadline(within_s)
+        return Deadline(self._clock, self._timeout_s, limit_s=self._limit_at_s - self._clock())
 
     def _choose_login(self, *, uses_secret: bool) -> None:
         # Read each time, because Kubernetes updates the file while a hook waits.

@@ -42,6 +42,7 @@ EXIT_POLL_S: Final = 0.05
 RELEASE_S: Final = 1.0
 RELEASE_POLL_S: Final = 0.01
 CPU_SAMPLE_S: Final = 0.1
+BUSY_CPU_SHARE: Final = 0.05  # The timers of a node that hangs use less of a core than this.
 LOG_LINES_SHOWN: Final = 15
 LOG_BYTES_READ: Final = 64 * 1024
 PROC: Final = Path("/proc")  # Linux has it
@@ -54,10 +55,18 @@ OPENS_PORT_S_MAX: Final = 60.0  # an older process with a closed port is stoppin
 class NodeProcesses:
     """The processes of the nodes on this host. For one thread, except ``inspect``."""
 
-    def __init__(self, spawn: Spawn, clock: Callable[[], float], stop_timeout_s: float) -> None:
+    def __init__(
+        self,
+        spawn: Spawn,
+        clock: Callable[[], float],
+        stop_timeout_s: float,
+        busy_timeout_s: float = 0.0,
+    ) -> None:
+        """A node gets ``stop_timeout_s`` to stop, or up to ``busy_timeout_s`` while it works."""
         self._spawn = spawn
         self._clock = clock
         self._stop_timeout_s = stop_timeout_s
+        self._busy_timeout_s = busy_timeout_s
         # All by node id. Children are the processes started here: only their exit status is known.
         self._children: dict[str, psutil.Popen] = {}
         self._adopted: dict[str, psutil.Process] = {}  # by rule 3
@@ -152,6 +161,7 @@ class NodeProcesses:
 
     def terminate(self, nodes: Sequence[LocalNode], report: Report) -> None:
         """Stop the processes with SIGTERM, and with SIGKILL after the timeout or a Ctrl-C."""
+        timeout_s = self._stop_timeout_s
         try:
             for node in nodes:
                 if process := self.find(node):
@@ -159,11 +169,14 @@ class NodeProcesses:
                     with suppress(psutil.NoSuchProcess):
                         process.terminate()
                         process.resume()  # a suspended process would not notice
-            self._await_exit(nodes)
+            while self._works_through_timeout(nodes) and timeout_s < self._busy_timeout_s:
+                for node in filter(self.find, nodes):
+                    report(f"{node.node_id} is still finishing its work, after {timeout_s:g} s.")
+                timeout_s += self._stop_timeout_s
         finally:
             for node in nodes:
                 if process := self.find(node):
-                    seconds = f"{self._stop_timeout_s:g} s"
+                    seconds = f"{timeout_s:g} s"
                     report(f"{node.node_id} did not stop within {seconds}: killed with SIGKILL.")
                     self.kill(node, process)
                 node.clean_up()
@@ -173,6 +186,18 @@ class NodeProcesses:
         with suppress(psutil.NoSuchProcess):
             process.kill()
         self._await_exit((node,))
+
+    def _works_through_timeout(self, nodes: Sequence[LocalNode]) -> bool:
+        """Wait for the nodes to exit. Whether one has not, but has used the processor meanwhile.
+
+        A node that stops answers nobody, so this is the only sign that it is saving its data.
+        """
+        before_s = [_cpu_seconds(self.find(node)) for node in nodes]
+        self._await_exit(nodes)
+        return any(
+            _cpu_seconds(self.find(node)) - used_s > BUSY_CPU_SHARE * self._stop_timeout_s
+            for node, used_s in zip(nodes, before_s, strict=True)
+        )
 
     def _await_exit(self, nodes: Sequence[LocalNode]) -> None:
         # psutil's wait() would also wait until a zombie is reaped, which its parent may do late.
@@ -237,6 +262,18 @@ class NodeProcesses:
             return replace(seen, problem=f"{seen.problem}{why}", overloaded=overloaded)
         except ValueError as error:
             return replace(seen, problem=f"does not report its status on port {node.port}: {error}")
+
+
+def _cpu_seconds(process: psutil.Process | None) -> float:
+    """The processor time of a process and its children, one of which may be writing a dump."""
+    if process is None:
+        return 0.0
+    total_s = 0.0
+    with suppress(psutil.Error):
+        for each in (process, *process.children()):
+            times = each.cpu_times()
+            total_s += times.user + times.system + times.children_user + times.children_system
+    return total_s
 
 
 def _start_progress(node: LocalNode, process: psutil.Process, error: Exception) -> float | None:

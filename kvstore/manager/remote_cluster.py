@@ -17,6 +17,7 @@ from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
 from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
 from kvstore.manager import acl_users, backups, import_export, point_in_time
+from kvstore.manager.deadline import Deadline
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
@@ -30,7 +31,6 @@ from kvstore.text import manual_links
 from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
 from raft.util.aliases import alias_members, old_keywords
 
-START_TIMEOUT_S: Final = 60.0
 COMMAND_TIMEOUT_S: Final = 10.0  # a transfer of leadership ends within an election timeout
 ELECTION_S: Final = 10.0  # an election takes 8 s at most with the default timers
 TRANSFER_TIMEOUT_S: Final = 15.0  # for as long a busy primary is asked again
@@ -66,41 +66,19 @@ def _check_witness_keeps_two_nodes(node_id: str, status: ClusterStatus) -> None:
         )
 
 
-class Deadline:
-    """The end of a wait for nodes."""
-
-    def __init__(self, clock: Callable[[], float], timeout_s: float) -> None:
-        self._clock = clock
-        self._timeout_s = timeout_s
-        self._at_s = clock() + timeout_s
-        # The highest share so far, by node and phase: a node that starts over makes no progress.
-        self._shares: dict[tuple[str, str], float] = {}
-
-    @property
-    def has_passed(self) -> bool:
-        return self._clock() > self._at_s
-
-    def extend_on_progress(self, status: ClusterStatus) -> None:
-        """Restart the timeout if a node has loaded or received more of a state, or has less left to apply."""
-        for node in status.nodes:
-            backlog = (node.commit_index or 0) - (node.applied_index or 0)
-            applying = 1 / backlog if node.unready_reason and backlog > 0 else None
-            shares = {"loading": node.loading, "installing": node.installing, "applying": applying}
-            for phase, share in shares.items():
-                if share is not None and share > self._shares.get((node.node_id, phase), 0.0):
-                    self._shares[node.node_id, phase] = share
-                    self._at_s = self._clock() + self._timeout_s
-
-
 class ClusterOperator:
-    """Operates a cluster from any machine that reaches its client ports."""
+    """Operates a cluster from any machine that reaches its client ports.
+
+    It waits for as long as nodes make progress. ``timeout_s`` is the time that may pass without any,
+    and also limits the whole of ``await_ready``.
+    """
 
     def __init__(
         self,
         endpoints: Sequence[Address] = (),
         *,
         clock: Callable[[], float] = time.monotonic,
-        timeout_s: float = START_TIMEOUT_S,
+        timeout_s: float | None = None,
     ) -> None:
         self._endpoints = endpoints
         self._clock = clock
@@ -159,14 +137,17 @@ class ClusterOperator:
     ) -> ClusterStatus:
         """Wait until these nodes (None: all members) are ready: see ``ClusterStatus.unready_reasons``.
 
-        ``check`` sees each status, and may raise an error to end the wait. Raises ManagerError when
-        the time is over.
+        ``check`` sees each status, and may raise an error to end the wait. Raises ManagerError after
+        ``within_s`` or this operator's timeout. With neither, it waits while nodes make progress.
         """
-        deadline = self._deadline(within_s)
+        deadline = self._deadline(self._timeout_s if within_s is None else within_s)
         return self._await_ready_until(deadline, node_ids, progress, check)
 
     def _deadline(self, within_s: float | None = None) -> Deadline:
-        return Deadline(self._clock, self._timeout_s if within_s is None else within_s)
+        """A deadline that progress extends, unless ``within_s`` is given."""
+        if within_s is None:
+            return Deadline(self._clock, self._timeout_s)
+        return Deadline(self._clock, within_s, limit_s=within_s)
 
     def _await_ready_until(
         self,
@@ -179,6 +160,7 @@ class ClusterOperator:
         while True:
             status = self.status()
             check(status)
+            deadline.extend_on_progress(status)
             missing = status.unready_reasons(committed, node_ids)
             if not missing and not committed:
                 # Fix the goal: under load no secondary is ever fully caught up.
@@ -186,13 +168,14 @@ class ClusterOperator:
                 missing = status.unready_reasons(committed, node_ids)
             if not missing:
                 return status.with_flaws(committed)
-            progress(missing[0])
+            progress(deadline.with_time_left(missing[0]))
             self._sleep_or_time_out(deadline, status.stranded_reason or missing[0])
 
     def _sleep_or_time_out(self, deadline: Deadline, waiting: str) -> None:
         if deadline.has_passed:
             raise ManagerError(
-                f"the cluster was not ready in time: {waiting}. {self._timeout_hint(waiting)}"
+                f"the cluster was not ready in time: {deadline.with_time_left(waiting)}. "
+                f"{self._timeout_hint(waiting)}"
             )
         time.sleep(POLL_S)
 

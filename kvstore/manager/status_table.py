@@ -15,6 +15,7 @@ from rich.text import Text
 from kvstore.client.terminal_output import escaped, escaped_line
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline, outage
 from kvstore.health.codes import Severity
+from kvstore.health.long_steps import Step
 from kvstore.health.problems import Problem
 from kvstore.health.reports import NodeReport
 from kvstore.manager.timestamps import local_datetime
@@ -188,6 +189,9 @@ def _role_cell(node: NodeReport) -> str:
         return "removed"
     if node.loading is not None:
         return f"loading {node.loading:.0%}" if node.loading else "starting"
+    if node.progress and node.progress.step != Step.PREPARING:
+        share = node.progress.share
+        return node.progress.step + ("" if share is None else f" {share:.0%}")
     if node.installing is not None:
         return f"loads {node.installing:.0%}"
     if node.overloaded:

@@ -1,4 +1,4 @@
-"""Reports how much of its saved state a starting node has loaded.
+"""Reports how much of its saved state, or of a backup, a starting node has loaded.
 
 The node answers no client until it has loaded all keys. So it logs its progress, tells it to the members
 that ask on its peer port, and keeps it in the file ``load-progress`` of its data directory, where the
@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import NoPrimaryError
+from kvstore.health.long_steps import Step, StepProgress
 from kvstore.health.node_checks import loading_text
 from kvstore.persistence.state_schema import LoadProgress
 from kvstore.system.sd_notify import extend_start_timeout
@@ -30,13 +31,20 @@ LOG_INTERVAL_S: Final = 2.0
 
 
 @contextmanager
-def report_load_progress(directory: Path, clock: Clock) -> Iterator[LoadProgress]:
-    """Provide the callback for a load, and remove the file afterwards. Disk errors are ignored."""
+def report_load_progress(
+    directory: Path, clock: Clock, check_stop: Callable[[], None] = lambda: None
+) -> Iterator[LoadProgress]:
+    """Provide the callback for a load, and remove the file afterwards. Disk errors are ignored.
+
+    The callback calls ``check_stop``, which may raise an exception to end the load.
+    """
     path = directory / FILE_NAME
     logged_s = clock.now_s()
 
     def report(loaded: int, total: int) -> None:
         nonlocal logged_s
+        if loaded:
+            check_stop()
         # Overwritten in place, so that a reader never finds it empty. The line never gets shorter.
         with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(b"%d %d %d\n" % (os.getpid(), loaded, total))
@@ -65,6 +73,12 @@ def read_load_progress(directory: Path, pid: int) -> float | None:
         if writer_pid == pid:
             return loaded / total
     return None
+
+
+def own_load_step(directory: Path) -> StepProgress | None:
+    """The progress of this process, as STATUS reports it; None if it is not loading."""
+    share = read_load_progress(directory, os.getpid())
+    return None if share is None else StepProgress(Step.LOADING, share)
 
 
 def own_loading_text(directory: Path) -> str:

@@ -14,7 +14,8 @@ import logging
 import struct
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import asdict, replace
 from enum import StrEnum
 from threading import Semaphore
 from typing import Final, TypeVar
@@ -31,6 +32,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.health.codes import Code
+from kvstore.health.long_steps import Step, StepProgress
 from kvstore.health.node_checks import unready_reason
 from kvstore.health.problems import Problem, to_json
 from kvstore.persistence.snapshots import SnapshotReader
@@ -108,7 +110,7 @@ def cluster_fields(service: Service) -> dict[str, object]:
 
 
 def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, object]:
-    health = health_report(service, status)
+    health, progress = health_report(service, status), running_step(service)
     with service.machine.metadata_lock():
         return _status_fields(
             health,
@@ -119,7 +121,20 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
             service.runtime_config.effective_overrides(),
             service.routing.other_shards,
             service.backup_state,
+            progress,
         )
+
+
+def running_step(service: Service) -> StepProgress | None:
+    """The long step that a running node is in, if any."""
+    if (incoming := service.machine.snapshot_progress) is not None:
+        return StepProgress(*incoming)
+    # sqlite does not say how far a copy has got, but the copy grows to about the size of the state.
+    with suppress(OSError):
+        copied_bytes = (service.settings.data_dir / "outgoing.db").stat().st_size
+        share = copied_bytes / max(service.machine.file_bytes(), copied_bytes, 1)
+        return StepProgress(Step.PREPARING, share)
+    return None
 
 
 def unjoined_fields(
@@ -129,13 +144,15 @@ def unjoined_fields(
     uptime_s: float,
     *,
     is_loading: bool = False,
+    progress: StepProgress | None = None,
 ) -> dict[str, object]:
     """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
     status = NodeStatus(identity, waits_for, is_witness=settings.witness)
     code = Code.CATCHING_UP if is_loading else Code.NOT_JOINED
     problem = Problem.of(code, waits_for, identity.node_id)
     health = HealthReport(status, [replace(problem, since=int(time.time() - uptime_s))], {})
-    return _status_fields(health, KeyValueStore(), settings, uptime_s) | {"members": []}
+    fields = _status_fields(health, KeyValueStore(), settings, uptime_s, progress=progress)
+    return fields | {"members": []}
 
 
 def _status_fields(
@@ -147,6 +164,7 @@ def _status_fields(
     config_set: Mapping[str, str] | None = None,
     other_shards: Sequence[Shard] = (),
     backup: BackupState | None = None,
+    progress: StepProgress | None = None,
 ) -> dict[str, object]:
     status = health.status
     primary, unready = status.leader, unready_reason(status)
@@ -177,6 +195,7 @@ def _status_fields(
         "serving": status.is_serving,
         "ready": not unready,
         "unready_reason": unready or None,
+        "progress": None if progress is None else asdict(progress),
         "disk": "stuck" if status.is_disk_stuck else "slow" if status.is_disk_slow else "ok",
         "sync_ms": round(1000 * status.sync_s, 1),
         "busy": status.is_busy,

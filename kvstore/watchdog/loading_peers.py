@@ -10,14 +10,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
 
+from kvstore.health.long_steps import STALLED_S
 from kvstore.persistence.load_progress import share_in_reply
 from kvstore.service.service import Service
 from raft.core.membership import Member
-
-# A load that gets no further for this long hangs, or begins again and again: the member counts as down.
-STALLED_S: Final = 300.0
 
 
 class LoadingPeers:

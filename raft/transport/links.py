@@ -340,7 +340,8 @@ class PeerLink:
             return None
         if isinstance(answer, Refused):
             self._release(sock)
-            self._record_failure(logging.ERROR, REFUSED_PREFIX + self._explain_refusal(answer))
+            level = logging.WARNING if self._is_from_successor(answer) else logging.ERROR
+            self._record_failure(level, REFUSED_PREFIX + self._explain_refusal(answer))
             self._detect_peer_death(answer.boot_id)
             return None
         self._detect_peer_death(answer.boot_id)
@@ -348,6 +349,14 @@ class PeerLink:
         self.peer_version = answer.peer_version
         self.is_authenticated = answer.is_authenticated
         return _Connection(sock, self._send_timeout_s)
+
+    def _is_from_successor(self, answer: Refused) -> bool:
+        """Whether the peer has lost its data, and a new member of its name has taken its address.
+
+        That is routine. The new member even dials itself, until its log has the old one's removal.
+        """
+        other = _OTHER_MEMBER.match(answer.reason)
+        return other is not None and other["name"] == self.peer.node_id
 
     def _explain_refusal(self, answer: Refused) -> str:
         """The peer's reason, unless it is another node of this cluster: it can't know who was meant."""

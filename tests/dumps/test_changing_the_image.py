@@ -80,7 +80,7 @@ def start_first(settings: Settings) -> None:
     settings.data_dir.mkdir(parents=True, exist_ok=True)
     if check_redis_files(settings, has_cluster=False):
         with closing(StateDb(settings.data_dir, fsync=False)) as state:
-            load_redis_data(settings, state, REAL_CLOCK, lambda _: None)
+            load_redis_data(settings, state, REAL_CLOCK, lambda *_: None)
     (settings.data_dir / "identity.json").touch()
 
 
@@ -269,7 +269,7 @@ def test_named_node_without_a_dir_ignores_the_dump_of_its_neighbor(
 def test_stop_while_the_state_is_written_leaves_nothing_to_the_next_load(
     step: str, tmp_path: Path
 ) -> None:
-    def stop_at_step(text: str) -> None:
+    def stop_at_step(text: str, _: object) -> None:
         if step in text:
             raise SystemExit(0)
 

@@ -68,7 +68,7 @@ def load(directory: Path, *directives: str) -> Contents:
     conf = directory / "redis.conf"
     conf.write_text("\n".join((f"dir {directory}", "bind 127.0.0.1", *directives)))
     with closing(StateDb(directory, fsync=False)) as state:
-        load_redis_data(parse_settings([str(conf)], {}), state, REAL_CLOCK, lambda _: None)
+        load_redis_data(parse_settings([str(conf)], {}), state, REAL_CLOCK, lambda *_: None)
         _, store = state.load()
     libraries = decode_libraries(store.system_value(LIBRARIES) or b"")
     found: Contents = {(-1, each.code): (None, 0) for each in libraries}

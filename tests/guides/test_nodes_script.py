@@ -19,8 +19,10 @@ pytestmark = pytest.mark.slow
 STUB = """#!/bin/bash
 call="${0##*/} $*"
 echo "$call" >> calls
+[ -e loading ] && [ "$(grep -c load-progress calls)" = "$(cat loading)" ] && FAILING="no call"
 case $call in
     *"$FAILING"*) echo "the cluster was not ready in time: one is loading" >&2; exit 1 ;;
+    *load-progress*) [ -e loading ] && echo "7 $(grep -c load-progress calls) $(cat loading)" ;;
     *is-active*) [ ! -e exited ] ;;
     "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
     "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
@@ -137,6 +139,17 @@ def test_wait_names_its_node_and_its_reason_once(admin: Path, command: str):
 
     assert "Waiting until one has loaded its data" in said
     assert said.count("Still waiting: one is loading\n") == 1
+
+
+def test_wait_goes_on_for_as_long_as_the_node_loads_more(admin: Path):
+    (admin / "loading").write_text(
+        "100"
+    )  # The load takes this many rounds, and a stuck node gets 60.
+
+    done = run(admin, "configure one", failing="--wait --timeout")
+
+    assert done.returncode == 0
+    assert "Still waiting: one is loading its data: 99%, about 0 s left\n" in done.stdout
 
 
 def test_wait_ends_when_the_node_has_exited(admin: Path):

@@ -14,6 +14,7 @@ from kvstore.manager import backups
 from kvstore.manager.backups import receive_backup
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
+from tests.raft.support.clock import SteppedClock
 from tests.support.states import open_db, snapshot
 
 SOURCE = Address("127.0.0.1", 1)  # never connected to
@@ -23,30 +24,35 @@ SOURCE = Address("127.0.0.1", 1)  # never connected to
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """The node's end of the connection. Each wait for it times out at once."""
     ours, theirs = socket.socketpair()
-    ours.settimeout(0.001)
+    monkeypatch.setattr(backups, "COPY_POLL_S", 0.001)
     monkeypatch.setattr(backups, "connect_node", lambda *_: ours)
     with ours, theirs:
         yield theirs
 
 
-def test_node_that_copies_for_several_timeouts_is_waited_for(
+def test_node_that_copies_for_hours_and_misses_an_answer_is_waited_for(
     node: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with open_db(tmp_path) as db:
         state = snapshot(db)
     lines: list[str] = []
+    clock, shares = SteppedClock(), [0.2, 0.4, None, 0.6, 0.8]
 
-    def answer_status(*_: object) -> None:
-        if len(lines) == 3:
+    def answer_status(*_: object) -> dict[str, object]:
+        if (share := shares.pop(0)) is None:
+            raise TimeoutError("timed out")
+        clock.skip(1200)
+        if not shares:
             node.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * len(state))
             node.sendall(b'{"status": "OK"}\n' + len(state).to_bytes(4, "big") + state + bytes(4))
+        return {"progress": {"step": "preparing", "share": share}}
 
     monkeypatch.setattr(backups, "query_node", answer_status)
 
-    receive_backup(SOURCE, tmp_path / "backup", lines.append, whole=False)
+    receive_backup(SOURCE, tmp_path / "backup", lines.append, whole=False, clock=clock.now_s)
 
     assert (tmp_path / "backup").read_bytes() == state
-    assert lines.count(f"{SOURCE} is still copying its state") == 4
+    assert f"{SOURCE} is preparing a copy of its data: 80%, about 20 min left" in lines
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -71,7 +77,7 @@ def test_large_backup_is_verified_by_a_child_and_its_damage_is_named(
 
 @pytest.mark.parametrize(
     ("status", "queries_count", "why"),
-    [(TimeoutError("timed out"), 1, "timed out"), (None, backups.COPY_TIMEOUTS_MAX, "its disk")],
+    [(TimeoutError("timed out"), 2, "timed out"), (None, 32, "its disk")],
     ids=["the node hangs", "its disk hangs"],
 )
 def test_node_that_never_sends_is_given_up(
@@ -82,10 +88,12 @@ def test_node_that_never_sends_is_given_up(
     queries_count: int,
     why: str,
 ) -> None:
-    monkeypatch.setattr(backups, "query_node", query := Mock(side_effect=status))
+    monkeypatch.setattr(backups, "query_node", query := Mock(side_effect=status, return_value={}))
 
     with pytest.raises(ManagerError, match=f"no backup was made: .*{why}"):
-        receive_backup(SOURCE, tmp_path / "backup", print, whole=False)
+        receive_backup(
+            SOURCE, tmp_path / "backup", print, whole=False, clock=lambda: 60 * query.call_count
+        )
 
     assert query.call_count == queries_count
     assert not [*tmp_path.iterdir()]

@@ -38,7 +38,8 @@ kind: Job
 {{ include "kv.metadata" (dict "root" $ "suffix" (print "-" (first $job)) "annotations" $annotations) }}
 spec:
   backoffLimit: {{ ternary 5 0 $isUsers }}
-  activeDeadlineSeconds: 240  # also if its image can't be pulled
+  {{- /* A job that removes members must end before Helm gives up. The users may have to wait for a restore. */}}
+  activeDeadlineSeconds: {{ ternary 3600 240 $isUsers }}  # also if its image can't be pulled
   template:
     metadata:
       labels:

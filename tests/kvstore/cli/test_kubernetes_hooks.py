@@ -6,6 +6,7 @@ import itertools
 import socket
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -75,6 +76,16 @@ def test_stop_does_not_wait_long_for_a_cluster_that_is_not_seen_to_serve():
     seconds, _ = wait_through(itertools.repeat(status_of(3, has_primary=False)))
 
     assert seconds == hooks.OUTAGE_S_MAX + hooks.POLL_S
+
+
+def test_stop_waits_for_as_long_as_the_node_that_the_majority_needs_loads_more():
+    down = status_of(3, [0], has_primary=False)
+    rows = (replace(down.nodes[0], loading=count / 1000) for count in range(1000))
+    loading = [replace(down, nodes=(row, *down.nodes[1:])) for row in rows]
+
+    seconds, _ = wait_through([*loading, status_of(3)])
+
+    assert seconds == 1000
 
 
 @pytest.mark.parametrize(
@@ -234,7 +245,7 @@ DNS_ERRORS = {"unknown": socket.EAI_NONAME, "fails": socket.EAI_AGAIN}
 @pytest.fixture
 def run_hook(monkeypatch, tmp_path, capsys):
     """Runs a hook whose pods are "unknown" to DNS or "down", or whose DNS "fails" or is "empty"."""
-    monkeypatch.setattr(hooks, "PodCluster", lambda *args: PodCluster(*args, timeout_s=-1))
+    monkeypatch.setattr(hooks, "PodCluster", partial(PodCluster, timeout_s=-1))
     monkeypatch.setenv("POD", "kv-2")
     monkeypatch.setenv("KV_ENDPOINTS", ",".join(f"kv-{n}.kv.shop.svc:6379" for n in range(3)))
     monkeypatch.setenv("KV_PASSWORD_FILE", str(tmp_path / "password"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -46,3 +47,21 @@ def test_log_when_much_is_written_then_it_does_not_grow_with_it() -> None:
         after = cluster.await_in_sync()
         assert (after["keys"], after["state_hash"]) == (before["keys"], before["state_hash"])
         assert cluster.ask(primary, "GET key:9999")["value"] == f"{VALUE}9999"
+
+
+def test_wiped_node_is_replaced_without_an_error_in_any_log() -> None:
+    with Cluster(*STEADY_TIMERS, "--max-log", "1MiB") as cluster:
+        primary, wiped = cluster.primary(), cluster.secondaries()[0]
+        with cluster.resp(primary) as connection:
+            for number in range(50):
+                assert connection.ask("SET", f"key:{number}", "x" * 100_000) == "OK"
+        cluster.eventually(partial(is_compacted, cluster, primary), "the primary's log is cut")
+        cluster.kill(wiped)
+        shutil.rmtree(cluster.node(wiped).directory)
+
+        cluster.manager.start()
+
+        cluster.eventually(lambda: not cluster.ask(wiped, "STATUS")["progress"], "its steps end")
+        logs = "".join(cluster.node(each).log.read_text() for each in cluster.node_ids)
+        assert "installed a snapshot" in logs
+        assert " ERROR " not in logs

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.health.cluster_checks import ClusterStatus, summarize
+from kvstore.health.long_steps import StepProgress
 from kvstore.health.reports import NodeReport
-from kvstore.manager.remote_cluster import Deadline
+from kvstore.manager.deadline import Deadline
 from kvstore.persistence.load_progress import (
     FILE_NAME,
     LOG_INTERVAL_S,
     read_load_progress,
     report_load_progress,
 )
+from kvstore.server_commands.admin_commands import running_step
 from tests.raft.support.clock import SteppedClock
+from tests.support.states import open_db
 
 
 def test_file_has_the_progress_of_this_process_until_the_load_ends(tmp_path: Path) -> None:
@@ -46,6 +51,16 @@ def test_log_has_a_line_for_each_interval_even_if_no_file_can_be_written(
         "loading the state percent=40 keys=2 total=5",
         "loading the state percent=80 keys=4 total=5",
     ]
+
+
+def test_load_ends_when_the_node_is_told_to_stop(tmp_path: Path) -> None:
+    with (
+        pytest.raises(SystemExit),
+        report_load_progress(tmp_path, SteppedClock(), sys.exit) as report,
+    ):
+        report(5, 100)
+
+    assert not list(tmp_path.iterdir())
 
 
 def loading(share: float) -> ClusterStatus:
@@ -82,3 +97,17 @@ def test_deadline_runs_from_the_shortest_backlog(
 
 def test_node_that_is_loading_is_not_lost() -> None:
     assert not loading(0.5).has_lost_majority
+
+
+def test_status_has_the_step_of_a_receiver_and_of_a_sender(tmp_path: Path) -> None:
+    with open_db(tmp_path) as db:
+        machine = Mock(snapshot_progress=None, file_bytes=lambda: db.used_bytes)
+        service = Mock(machine=machine, settings=Mock(data_dir=tmp_path))
+        assert running_step(service) is None
+
+        with db.pause_saves() as copy:
+            copy.target.write_bytes(bytes(db.used_bytes // 4))
+            assert running_step(service) == StepProgress("preparing", 0.25)
+
+        machine.snapshot_progress = ("loading", 0.5)
+        assert running_step(service) == StepProgress("loading", 0.5)

@@ -83,7 +83,9 @@ def _stop_after_parsing(monkeypatch):
         def status(self):
             capture(self, logins[-1].speaks_tls)
 
-    monkeypatch.setattr(kubernetes_hooks, "PodCluster", lambda endpoints, _: Operator(endpoints))
+    monkeypatch.setattr(
+        kubernetes_hooks, "PodCluster", lambda endpoints, *_, **__: Operator(endpoints)
+    )
 
 
 def run(reader: str, text: str) -> None:

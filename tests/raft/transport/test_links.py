@@ -526,7 +526,7 @@ def test_peer_that_was_never_reached_is_not_called_dead(peers: Peers, heard: Rec
 
 
 def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
-    peers: Peers, heard: Recorder
+    peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Another member answers at the old address, so it is another process."""
     fake = peers.fake()
@@ -544,6 +544,8 @@ def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
     eventually(lambda: expected in link.last_error, expected, explain=lambda: link.last_error)
     assert not link.is_up
     assert reborn.events == []
+    eventually(lambda: f"no link to peer node=node-b: {link.last_error}" in caplog.text, "the line")
+    assert "ERROR" not in caplog.text, "a replacement is routine"
 
 
 def test_link_when_another_node_has_the_address_then_names_it_and_blames_no_disk(
@@ -559,6 +561,7 @@ def test_link_when_another_node_has_the_address_then_names_it_and_blames_no_disk
     )
     eventually(lambda: expected in link.last_error, expected, explain=lambda: link.last_error)
     assert "Check DNS" in link.last_error
+    eventually(lambda: "ERROR" in caplog.text, "an error in the log")
     assert "lost" not in caplog.text
 
 
