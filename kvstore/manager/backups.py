@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -29,7 +29,7 @@ from kvstore.manager.node_client import (
     query_node,
 )
 from kvstore.manager.timestamps import format_time
-from kvstore.persistence.snapshots import read_header, verify_backup
+from kvstore.persistence.snapshots import read_header, verify_backup, verify_backup_checksum
 from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.settings.address import Address
 from kvstore.system.background_process import in_background, start_module
@@ -53,6 +53,16 @@ def verify(path: Path, progress: Report = silent) -> str:
     return _describe(_verified_header(path, progress))
 
 
+def verify_checksum(path: Path) -> str:
+    """Describe the content of a backup without decoding its rows, which takes far longer.
+
+    Raises ManagerError if the file is no backup, or has changed since it was written.
+    """
+    with _explaining_errors(path):
+        verify_backup_checksum(path)
+        return _describe(read_header(path))
+
+
 def report_verification(path: Path, report: Report, progress: Report = silent) -> None:
     """``verify`` a backup, and report its content and its time."""
     header = _verified_header(path, progress)
@@ -64,10 +74,17 @@ def report_verification(path: Path, report: Report, progress: Report = silent) -
 
 def _verified_header(path: Path, progress: Report) -> StateHeader:
     show = _share_reporter(_CHECKING, progress)
+    with _explaining_errors(path):
+        return verify_backup(path, lambda done, total: show(done / max(total, done, 1)))
+
+
+@contextmanager
+def _explaining_errors(path: Path) -> Iterator[None]:
+    """Turn the errors of reading a backup in the block into ManagerError."""
     try:
         if not path.is_file():
             raise ManagerError(f"{path} is not a file")
-        header = verify_backup(path, lambda done, total: show(done / max(total, done, 1)))
+        yield
     except StateDbError as error:
         with path.open("rb") as file:
             if file.read(1) == b"{":
@@ -78,7 +95,6 @@ def _verified_header(path: Path, progress: Report) -> StateHeader:
         raise ManagerError(str(error)) from error
     except OSError as error:
         raise ManagerError(str(error)) from error
-    return header
 
 
 def _verify_in_background(path: Path, progress: Report) -> str:

@@ -840,7 +840,12 @@ class ClusterManager(ClusterOperator):
         Raises ManagerError if an old cluster has data here; with ``force`` that is set aside.
         """
         progress("checking the backup")
-        found = backups.verify(path, progress)  # before anybody stops a cluster for it
+        # The first node checks the rows as it loads them. They are checked here too only if somebody
+        # would otherwise stop a cluster, or set its data aside, for a backup that can't be loaded.
+        if any(node.holds_data() or node.would_ignore_disk_data() for node in self.nodes):
+            found = backups.verify(path, progress)
+        else:
+            found = backups.verify_checksum(path)
         with self._local.locked():
             self._resolve_interrupted_restore(report, is_repeated=True)
             self._check_may_restore(force)
