@@ -121,6 +121,7 @@ class StoreMachine(StateMachine):
         self.is_loading = False
         self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
         self.snapshot_progress: SnapshotProgress | None = None  # Any thread may read it.
+        self.has_refused_snapshot = False  # The last snapshot that arrived could not be loaded.
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
         self.local = self.store.local  # outlives the store
@@ -444,21 +445,36 @@ class _IncomingSnapshot:
 
     def install(self) -> None:
         """Implements ``SnapshotWriter.install`` of ``raft/core/state_machine.py``."""
-        try:
-            can_go_back = self._saved.saved_index() == self._machine.store.applied_index
-            if not can_go_back:
-                # The last save has failed or is out of date, so the keys in memory are the only
-                # copy of this state. They may be dropped only for a snapshot that is known to load.
-                self._file.verify(self._begin_step("checking"))
-        except (OSError, StateError) as error:
-            raise SnapshotRefusedError(str(error)) from error
-        self._machine.replace_store(self._load_or_go_back if can_go_back else self._load_verified)
+        machine = self._machine
+        # Going back disturbs clients. After one damaged snapshot the next is probably damaged too,
+        # because it comes from the same file.
+        if self._is_state_saved() and not machine.has_refused_snapshot:
+            machine.replace_store(self._load_or_go_back)
+        elif self._verify():
+            machine.replace_store(self._load_verified)
+        machine.has_refused_snapshot = bool(self._damage)
         if self._damage:
             raise SnapshotRefusedError(self._damage)
 
+    def _is_state_saved(self) -> bool:
+        """Whether the node could load its present state again from its own file."""
+        try:
+            return self._saved.saved_index() == self._machine.store.applied_index
+        except (OSError, StateError):
+            return False
+
+    def _verify(self) -> bool:
+        """Whether the snapshot would load. The node keeps its keys while it finds that out."""
+        try:
+            self._file.verify(self._begin_step("checking"))
+        except (OSError, StateError) as error:
+            self._damage = str(error)
+        return not self._damage
+
     def _load_verified(self) -> KeyValueStore:
+        store = self._file.load(self._begin_step("loading"))
         self._file.install()
-        return self._saved.reload(self._begin_step("loading"))
+        return store
 
     def _load_or_go_back(self) -> KeyValueStore:
         """Load and install the snapshot. If that can't be loaded, load the saved state again."""
@@ -518,6 +534,6 @@ def restore_backup(path: Path, file: StateDb, progress: LoadProgress | None = No
     # replicas follow that cluster, which may have gone on.
     header = header._replace(membership=b"", membership_index=0, stream=None)
     file.save(header, ())
-    store.stream = None
+    store.stream, store.parts = None, ChunkAssembler()  # That save has dropped both from the file.
     file.restored_store = store
     return header

@@ -20,7 +20,6 @@ import sqlite3
 import struct
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import cache, partial
 from hashlib import blake2b
@@ -494,28 +493,38 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
     may be gone. The check takes about as long as loading the rows, but it does not need the GIL.
     """
     is_cancelled = threading.Event()
-    with (
-        closing(connect(path, "mode=ro&immutable=1")) as connection,
-        ThreadPoolExecutor(1) as checker,
-    ):
+    outcome: list[
+        bytes | Exception
+    ] = []  # This gets b"ok", the first problem, or an error to raise.
+
+    def check() -> None:
+        try:
+            ((verdict,),) = connection.execute("PRAGMA integrity_check(1)")
+            outcome.append(bytes(verdict))
+        except (sqlite3.Error, UnicodeDecodeError, MemoryError) as error:
+            outcome.append(error)
+
+    # It is a daemon, so that a node that is stopped during a load does not wait for the check.
+    thread = threading.Thread(target=check, name="integrity-check", daemon=True)
+    with closing(connect(path, "mode=ro&immutable=1")) as connection:
         connection.execute(f"PRAGMA cache_size = {cache_size}")
         connection.set_progress_handler(is_cancelled.is_set, _CANCEL_CHECK_STEPS)
-        get_verdict: Callable[[], bytes] = partial(_run_integrity_check, connection)
         with suppress(RuntimeError):  # If no thread can be started, the check follows the block.
-            get_verdict = checker.submit(get_verdict).result
+            thread.start()
         try:
             yield
-            verdict = get_verdict()
+            if thread.ident is None:
+                check()
+            else:
+                thread.join()
         finally:
             is_cancelled.set()
-    if verdict != b"ok":
-        raise StateDbError(path, f"sqlite finds {verdict!r}", advice)
-
-
-def _run_integrity_check(connection: sqlite3.Connection) -> bytes:
-    """Return the first problem that sqlite finds in the file, or b"ok"."""
-    ((verdict,),) = connection.execute("PRAGMA integrity_check(1)")
-    return bytes(verdict)
+            if thread.is_alive():
+                thread.join()
+    if isinstance(outcome[0], Exception):
+        raise outcome[0]
+    if outcome[0] != b"ok":
+        raise StateDbError(path, f"sqlite finds {outcome[0]!r}", advice)
 
 
 # For values that are no strings. Python's own ``str`` would let sqlite raise for a damaged text.

@@ -39,6 +39,9 @@ class SendWindow:
         self._chunks_max = 1
         self._in_flight: deque[_Chunk] = deque()
         self._quickest_s = math.inf
+        # The window size that each recent round trip suggests. The largest one counts, because a
+        # queue delays every chunk, whereas a busy moment at either node delays only a few.
+        self._suggested: deque[int] = deque(maxlen=CHUNKS_MAX)
         # The chunks before this offset may have been sent twice. An acknowledgement does not say
         # which copy it answers, so their round trips are not measured (Karn's algorithm).
         self._resent_until = 0
@@ -67,10 +70,12 @@ class SendWindow:
         self._resent_until = max(self._resent_until, self.next_offset)
         self.next_offset = self.acknowledged_bytes
         self._in_flight.clear()
+        self._suggested.clear()
         self._chunks_max = 1
 
     def _resize(self, in_flight_count: int, round_trip_s: float) -> None:
         self._quickest_s = min(self._quickest_s, round_trip_s)
         unqueued_s = JITTER_FACTOR * self._quickest_s
         unqueued_share = unqueued_s / round_trip_s if round_trip_s > unqueued_s else 1
-        self._chunks_max = min(int(unqueued_share * in_flight_count) + 1, CHUNKS_MAX)
+        self._suggested.append(int(unqueued_share * in_flight_count) + 1)
+        self._chunks_max = min(max(self._suggested), CHUNKS_MAX)

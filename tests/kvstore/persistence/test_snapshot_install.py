@@ -178,6 +178,36 @@ def test_damaged_snapshot_leaves_the_old_keys_in_memory_and_on_disk(
         assert state(db.load()[1]) == state(on_disk)
 
 
+def test_second_damaged_snapshot_is_refused_without_dropping_the_keys(tmp_path: Path) -> None:
+    saved(tmp_path / "node", one_key)
+    new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    damaged = sealed_after(tmp_path / "leader", DAMAGE)
+    with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
+        machine = StoreMachine(db)
+        with pytest.raises(SnapshotRefusedError):
+            install(machine, damaged)
+        store = machine.store
+
+        with pytest.raises(SnapshotRefusedError):
+            install(machine, damaged)
+
+        assert machine.store is store
+        install(machine, snapshot(leader))
+        assert state(machine.store) == state(new)
+
+
+def test_snapshot_cures_a_node_whose_own_header_is_damaged(tmp_path: Path) -> None:
+    saved(tmp_path / "node", one_key)
+    new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
+    with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
+        machine = StoreMachine(db)
+        db._connection.execute("UPDATE header SET checksum = x'00'")
+
+        install(machine, snapshot(leader))
+
+        assert state(machine.store) == state(db.load()[1]) == state(new)
+
+
 def test_node_that_could_not_save_installs_an_intact_snapshot(tmp_path: Path) -> None:
     saved(tmp_path / "node", one_key)
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))

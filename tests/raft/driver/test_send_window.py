@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from random import Random
 
 import pytest
 
@@ -12,7 +13,7 @@ from raft.driver.snapshots import CHUNK_BYTES
 CHUNKS = 1000
 
 
-def transfer(round_trip_s, bytes_per_s):
+def transfer(round_trip_s, bytes_per_s, delay_s=lambda: 0.0):
     """Send through one bottleneck. Return the rate, and the longest time that a chunk was queued."""
     window, replies = SendWindow(), deque()
     now_s = link_free_s = longest_queue_s = 0.0
@@ -21,8 +22,9 @@ def transfer(round_trip_s, bytes_per_s):
             window.on_sent(CHUNK_BYTES, now_s)
             longest_queue_s = max(longest_queue_s, link_free_s - now_s)
             link_free_s = max(link_free_s, now_s) + CHUNK_BYTES / bytes_per_s
-            replies.append((link_free_s + round_trip_s, window.next_offset))
-        now_s, received_bytes = replies.popleft()
+            replies.append((link_free_s + round_trip_s + delay_s(), window.next_offset))
+        reply_s, received_bytes = replies.popleft()
+        now_s = max(now_s, reply_s)
         window.on_acknowledged(received_bytes, now_s)
     return CHUNKS * CHUNK_BYTES / now_s, longest_queue_s
 
@@ -36,6 +38,14 @@ def test_transfer_fills_the_link_and_keeps_its_queue_short(round_trip_s, megabit
 
     assert rate > 0.85 * bytes_per_s
     assert longest_queue_s < round_trip_s / 4 + 2 * CHUNK_BYTES / bytes_per_s
+
+
+def test_jitter_of_a_busy_node_is_not_taken_for_a_queue():
+    chance = Random(1)
+
+    rate, _ = transfer(0.03, 125e6, lambda: chance.expovariate(1 / 0.005))
+
+    assert rate > 0.5 * 125e6
 
 
 def send_all(window, now_s):
