@@ -36,22 +36,27 @@ from typing import Final
 from raft.core.entries import Entry, EntryChunk, EntryKind
 from raft.util.aliases import ASSEMBLER_KEYWORDS, ASSEMBLER_MEMBERS, alias_members, old_keywords
 
-# The limit on the total size of all incomplete writes. A write that would exceed it is refused. All
-# servers must use the same value, or their states would diverge.
+# The limit on the total size of the long commands whose chunks are being buffered. The chunks of a
+# write that would exceed it are refused. All servers must use the same value, or their states would
+# diverge.
 INCOMPLETE_BYTES_MAX: Final = 256 << 20
 
 _HEADER: Final = struct.Struct(">BQII")
 _TIME: Final = struct.Struct(">Q")
 _DATA, _END, _DROP = range(3)
-CHUNK_KEY_BYTES: Final = _HEADER.size  # a prefix of this length is unique among buffered chunks
+# The first this many bytes of a chunk are its header. No two buffered chunks have the same header,
+# so a state machine can use it as the key under which it saves the chunk.
+CHUNK_KEY_BYTES: Final = _HEADER.size
 
 
 class ChunkOutcome(Enum):
-    """The result of applying a CHUNK entry that executes no command."""
+    """The result of applying a CHUNK entry, when that entry does not execute a long command."""
 
-    KEPT = auto()  # the chunk is buffered, or already was
-    REFUSED = auto()  # over the memory limit, or earlier chunks are missing
-    MISSING = auto()  # an end marker lacks its chunks, so the command is not executed
+    KEPT = auto()  # the chunk is buffered now, or was a duplicate of a buffered one
+    REFUSED = auto()  # not buffered: memory is short, or earlier chunks are missing
+    # The entry that should execute a long command (its end marker) was applied, but the command's
+    # chunks were not all there. So the command was not executed.
+    MISSING = auto()
 
 
 # ---- Splitting ---------------------------------------------------------------------------------
@@ -62,10 +67,12 @@ def split_commands(
 ) -> tuple[Iterator[EntryChunk], list[bytes]]:
     """Split the commands that are longer than ``long_bytes`` into chunks.
 
-    Return the chunks, and the list of commands with each long one replaced by its end marker.
+    Return the chunks, and the commands to propose after them. In that list, each long command is
+    replaced by its *end marker*: a short entry that joins the command's chunks and executes it.
     """
     rest: list[bytes] = []
-    stream: list[tuple[int, memoryview]] = []  # (offset, bytes) of each long command
+    # Each long command, with its offset in the concatenation of all long commands of this write.
+    stream: list[tuple[int, memoryview]] = []
     size_bytes = 0
     for command in commands:
         if len(command) <= long_bytes:
@@ -87,17 +94,21 @@ def split_commands(
 
 
 def with_timestamp(chunk: EntryChunk, now_ms: int) -> EntryChunk:
-    """Set the timestamp of an end marker's command. Other chunks are returned unchanged."""
+    """If ``chunk`` is the end marker of a long command, return it with this timestamp.
+
+    The timestamp is set in the command when its chunks are joined. Any other chunk is returned
+    unchanged.
+    """
     return EntryChunk(chunk[: _HEADER.size] + _TIME.pack(now_ms)) if chunk[0] == _END else chunk
 
 
 def drop_marker(write_id: int) -> EntryChunk:
-    """The entry that frees the chunks of this write."""
+    """Return the data of an entry that makes all servers discard this write's chunks."""
     return EntryChunk(_HEADER.pack(_DROP, write_id, 0, 0))
 
 
 def validate_chunk(data: bytes) -> None:
-    """Raise ValueError unless ``data`` is valid for a CHUNK entry."""
+    """Raise ValueError unless ``data`` has a valid chunk header, and a length that fits it."""
     more_bytes = len(data) - _HEADER.size
     if more_bytes < 0:
         raise ValueError("a chunk's header is cut short")
@@ -112,7 +123,7 @@ def validate_chunk(data: bytes) -> None:
 
 @dataclass(slots=True)
 class _IncompleteWrite:
-    """A write of which some chunks have been applied."""
+    """The chunks that have been applied so far for the long commands of one write."""
 
     size_bytes: int
     received_bytes: int = 0
@@ -120,12 +131,16 @@ class _IncompleteWrite:
 
 
 class ChunkAssembler:
-    """Buffers chunks until their end marker. One thread applies; any may call ``progress``."""
+    """Buffers the chunks of long commands, and joins them when the command's end marker is applied.
+
+    Only one thread at a time may apply entries. Any thread may call ``progress``.
+    """
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
         """Restore the chunks that ``saved()`` returned. Raises ValueError if they are malformed."""
         self._incomplete: dict[int, _IncompleteWrite] = {}
-        # The reassembled command, cached because the state machine may apply it in several calls.
+        # The long command that was just joined from its chunks. It is cached because the state
+        # machine may need several calls of ``apply`` to finish it.
         self._joined: Entry | None = None
         for data in saved:
             validate_chunk(data)
@@ -133,9 +148,10 @@ class ChunkAssembler:
                 raise ValueError("a chunk does not follow the one before it")
 
     def saved(self) -> list[bytes]:
-        """Return all buffered chunks, to be saved with the state. Their bytes are not copied.
+        """Return all buffered chunks of incomplete long commands, to be saved with the state.
 
-        The caller may store them in sorted order, which keeps each write's chunks in sequence.
+        Their bytes are not copied. Each write's chunks must be restored in order. Sorting the list
+        as bytes keeps that order, so the caller may store them in a sorted table.
         """
         return [data for write in self._incomplete.values() for data in write.chunks]
 
@@ -150,9 +166,14 @@ class ChunkAssembler:
         apply: Callable[[Sequence[Entry]], Sequence[object]],
         set_timestamp: Callable[[bytes, int], bytes],
     ) -> Sequence[object]:
-        """Apply a prefix of ``entries`` and return its results, using ``StateMachine``'s methods."""
-        # An end marker can be reassembled only after all earlier entries are applied. So the batch
-        # stops before the next end marker, which then begins a call of its own.
+        """Apply the first few ``entries``, joining long commands, and return the results.
+
+        ``apply`` is ``StateMachine.apply``, and ``set_timestamp`` is ``StateMachine.stamped``.
+        There may be fewer results than entries. The caller then passes the remaining entries again.
+        """
+        # An end marker executes a long command, whose chunks can be joined only after all entries
+        # before the marker are applied. So stop before the next end marker. It will be the first
+        # entry of a later call.
         others = takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])
         results = [*apply([self.reassemble(entries[0], set_timestamp), *others])]
         for at, (_, _, kind, data) in enumerate(entries[: len(results)]):
@@ -163,8 +184,8 @@ class ChunkAssembler:
     def reassemble(self, entry: Entry, set_timestamp: Callable[[bytes, int], bytes]) -> Entry:
         """Return ``entry`` as the state machine should see it.
 
-        An end marker whose chunks have all arrived becomes the command that it stands for. Any
-        other entry is returned unchanged.
+        If ``entry`` is the end marker of a long command and all chunks of that command have
+        arrived, return a COMMAND entry with the joined chunks. Return any other entry unchanged.
         """
         if not _is_chunk_end_marker(entry):
             return entry
@@ -188,7 +209,11 @@ class ChunkAssembler:
         return write is not None and write.received_bytes == write.size_bytes
 
     def _on_applied(self, data: bytes, result: object) -> object:
-        """Update the buffers after an entry was applied, and return the proposer's result."""
+        """Buffer or free chunks after the CHUNK entry with this ``data`` was applied.
+
+        Return what the entry's proposer gets: a ``ChunkOutcome``, or the state machine's
+        ``result``.
+        """
         kind, write_id, offset, size_bytes = _HEADER.unpack_from(data)
         if kind == _DATA:
             return self._buffer_chunk(data, write_id, offset, size_bytes)
@@ -197,7 +222,9 @@ class ChunkAssembler:
             if not self._is_complete(write_id):
                 return ChunkOutcome.MISSING
             if offset + size_bytes < self._incomplete[write_id].size_bytes:
-                return result  # keep the chunks, because more commands of this write follow
+                # Keep the write's chunks, because they include another long command that is yet to
+                # be executed.
+                return result
         self._incomplete.pop(write_id, None)
         return result
 

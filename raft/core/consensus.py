@@ -94,11 +94,13 @@ class RaftCore:
         # Volatile state.
         log.commit_to(commit_index)
         self.role = Role.FOLLOWER
-        # True on a leader that serves requests. A witness may lead, but has no data to serve.
+        # True if this server leads and is not a witness. A witness may lead too, but it stores only
+        # the log, so it has no data to serve.
         self.is_serving_leader = False
         self.leader_id: MemberId | None = None
         self._votes: dict[MemberId, bool] = {}  # the answers in the current campaign, by voter
-        # True if this campaign needs the pre-vote of every voter, not just of a majority.
+        # True if this campaign needs the pre-vote of every voter, not just of a majority. A server
+        # that has just started uses such a campaign to find out quickly that nobody leads.
         self._needs_unanimous = False
         self._memberships = MembershipLog(member_id, memberships)
         self.membership = self._memberships.latest
@@ -115,30 +117,38 @@ class RaftCore:
         self.leadership = Leadership(member_id, config, log, self._log_events)
         self._replication_policy = ReplicationPolicy(log)
         self.leaders_commit_index = 0  # the highest commit index received from a leader
-        # The commit index in the last append. It is 0 while this follower is sent a snapshot.
+        # The commit index that the leader's last AppendEntries carried. It is 0 while this follower
+        # needs a snapshot, because the leader then sends heartbeats without a commit index.
         self.last_append_commit_index = 0
         self.rejected_last_append = False  # True while this log does not match the leader's
-        # The commit index at which this server last stopped leading, and the term in which it last
-        # led. After a restart, a vote for itself means that it may have led that term.
+        # The commit index at the moment when this server last stopped leading.
         self.led_commit_index = 0
+        # The last term in which this server led. That is not saved, so after a restart assume that
+        # it led the current term if it voted for itself.
         self._led_term = self.term if self.voted_for == member_id else 0
-        # The output that the next Ready will carry.
+        # Output that waits for the next call of ``ready``: the messages to send, and the (index,
+        # term) after which the log on disk must restart if a snapshot has replaced it.
         self._messages: list[Message] = []
         self._log_base: tuple[int, int] | None = None
+        # The Ready that the driver is writing to disk, if any.
         self._ready_out: Ready | None = None
         self.truncated_count = 0  # total entries rolled back on this server
-        # Messages that depend on no unsaved state, so they are sent without waiting for the disk.
+        # Messages that are sent without waiting for a disk write, such as pings. That is safe
+        # because they promise nothing that a crash could break.
         self.immediate_messages: list[Message] = []
         self.detector = FailureDetector(self)
         self._transfer_policy = TransferPolicy(self.detector)
-        # The last term whose leader this server abandoned because a majority suspected it.
+        # The last term in which this server stopped following the leader, because the leader did
+        # not answer the pings of a majority.
         self._given_up_term = 0
-        # The term whose appends are ignored because a majority still suspects its leader, or -1.
+        # While a majority gets no answers from the leader, this is that leader's term, and its
+        # appends are ignored. Otherwise it is -1.
         self._ignored_term = -1
-        # For how many ticks this follower has failed to keep up with a live leader, and its commit
-        # index at the last check.
+        # ``lagging_ticks`` says for how long this follower has failed to keep up with a live
+        # leader. ``_lagging_index`` is its commit index at the last check, to see whether that
+        # moves.
         self.lagging_ticks = self._lagging_index = 0
-        self._is_transferee_notified = False  # whether the transferee was sent TimeoutNow
+        self._is_transferee_notified = False  # whether the intended new leader was sent TimeoutNow
 
     # ---- Time ----------------------------------------------------------------------------------
 
@@ -152,8 +162,9 @@ class RaftCore:
             self.leader_id = None
             if not self._memberships.may_campaign(self.log.commit_index):
                 if not self.is_removed:
-                    # This server may not campaign. It sends pre-votes only to make itself known to
-                    # the leader, and ignores the replies.
+                    # This server is no voter as far as it knows, so it must not campaign. It sends
+                    # pre-votes anyway and ignores the replies, because a pre-vote makes the leader
+                    # send it the log, from which it learns whether it is a member.
                     self._request_votes(pre_vote=True)
             elif self.may_campaign:
                 self._campaign(pre_vote=True)
@@ -167,7 +178,8 @@ class RaftCore:
             self._become_follower(self.term, None)
             return
         if not self.membership.has_quorum(self.leadership.active_members):
-            # Check-quorum: clients must not wait for a leader that is cut off (thesis 6.2).
+            # No majority has answered for an election timeout. Step down, so that clients do not
+            # wait for a leader that is cut off (check-quorum, thesis 6.2).
             self._become_follower(self.term, None)
             return
         if self.is_witness:
@@ -180,7 +192,8 @@ class RaftCore:
     def on_partial_message(self, member_id: MemberId) -> bool:
         """Count a partly received message as a sign of life from its sender.
 
-        Return True if the sender is the leader that this server follows.
+        A long message may take longer to arrive than an election timeout. Return True if the sender
+        is the leader that this server follows.
         """
         self.leadership.mark_active(member_id)
         self.detector.on_partial_message(member_id)
@@ -207,11 +220,14 @@ class RaftCore:
     # ---- Early failover ------------------------------------------------------------------------
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
-        """Run the failure detector, and act on its findings.
+        """Ping the peers, and start an election or a leadership transfer if one is needed.
 
-        Call this even while a Ready is being written, so that a hung disk does not stop detection.
+        Call this even while the log is being written, so that a hung disk does not stop the
+        detection of failures.
         """
-        # Keep pinging during a transfer, because only pings can show that the transferee is silent.
+        # Pings are normally sent only while there are requests. Pretend that there are during a
+        # leadership transfer, because only pings can show that the intended new leader has gone
+        # silent.
         if self.leadership.transferee is not None:
             local = local._replace(has_requests=True)
         self.immediate_messages += self.detector.tick(ticks, now_ms, local)
@@ -233,7 +249,8 @@ class RaftCore:
         if ping.term != self.term or self.role is Role.LEADER or not self.config.early_failover:
             return
         if not ping.is_leader:
-            # The sender does not lead. If it was this term's leader, it has stepped down for good.
+            # The sender does not lead. If we took it for this term's leader, it has stepped down
+            # and can't lead this term again, so treat it like a leader that has died.
             self.on_leader_died(ping.sender)
         elif ping.is_answer and self.leader_id is None and self._given_up_term == self.term:
             # The suspected leader has answered before another was elected, so follow it again.
@@ -291,7 +308,8 @@ class RaftCore:
         """
         if self.leadership.steps_down_after_transfer:
             return
-        # Keep the target of a running transfer first, because it may have been sent TimeoutNow.
+        # If a transfer is already running, put its target first in the list, because that server
+        # may have been sent TimeoutNow.
         present = self.leadership.transferee
         transferees = sorted(self.list_transferees(), key=lambda each: each != present)
         if transferees and self.is_serving_leader and self.committed_in_own_term:
@@ -338,12 +356,15 @@ class RaftCore:
         """Adopt the message's newer term where Raft allows. Return False to ignore the message."""
         match message:
             case VoteRequest() if self._has_live_leader and not message.transfer:
-                # A live leader must not be disturbed (thesis 4.2.3). The candidate may have been
-                # removed without knowing it, so a leader sends it the log.
+                # Ignore the request, so that the candidate can't depose a live leader (thesis
+                # 4.2.3). The candidate may have been removed without knowing it. If this server
+                # leads, it sends the candidate the log, which tells it so.
                 self.leadership.replicate_to_non_member(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
-                return True  # a pre-vote's term is hypothetical; ours stays
+                # A pre-vote names a term that has not begun yet, so process it without adopting
+                # that term.
+                return True
             case AppendEntries() | SnapshotChunk() | LegacyChunk():
                 self._become_follower(message.term, message.sender)
             case _:
@@ -376,9 +397,10 @@ class RaftCore:
         """
         match message:
             case AppendEntries() | SnapshotChunk() | LegacyChunk():
-                # The reply carries our term, but does not repeat the heartbeat round. The sender
-                # may have become the leader of our term by now. It would mistake the old round for
-                # one of its new term, and confirm reads with it (thesis 6.4).
+                # Reply with our term, and with 0 instead of the message's heartbeat round number.
+                # By the time the reply arrives, its receiver may lead our term, in which the round
+                # numbers start again. It would take the old number as an answer to a new heartbeat,
+                # and wrongly confirm reads with it (thesis 6.4).
                 self._messages.append(
                     AppendReply(self.member_id, message.sender, self.term, False, 0, 0)
                 )
@@ -399,7 +421,8 @@ class RaftCore:
         if self.role is Role.LEADER:
             self._timer.restart()
             self.led_commit_index = self.log.commit_index
-            # The driver fails the pending writes and reads.
+            # Drop the leader's state. The driver notices the change of role, and fails or restarts
+            # the pending writes and reads.
             self.leadership = Leadership(self.member_id, self.config, self.log, self._log_events)
         self._set_role(Role.FOLLOWER)
         self.leader_id = leader_id
@@ -409,7 +432,8 @@ class RaftCore:
         """Ask for votes. With ``pre_vote`` only ask whether an election could be won (thesis 9.6).
 
         Without pre-vote, a partitioned server would come back with a higher term and depose a
-        healthy leader. With ``unanimous``, a single voter can prevent the election.
+        healthy leader. With ``unanimous``, the election follows only if every voter grants the
+        pre-vote. ``transfer`` says that the leader has asked for this election.
         """
         self._votes = {}
         self._needs_unanimous = unanimous
@@ -425,9 +449,9 @@ class RaftCore:
             self.term += 1
             # The own vote is counted only in ``advance``, once it is on disk.
             self.voted_for = self.member_id
-            # Unlike a vote for another server, a vote for itself does not reset the election timer.
-            # If messages are slow and bursty, two candidates would otherwise restart their timers
-            # together and split the vote again and again.
+            # This only postpones the next startup pre-vote. The election timer is not reset, as it
+            # is after a vote for another server. If messages are slow and bursty, two candidates
+            # would otherwise restart their timers together and split the vote again and again.
             self._timer.on_voted()
         self._request_votes(pre_vote=pre_vote, transfer=transfer)
 
@@ -458,9 +482,9 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
-        # After the leader's death, servers campaign one after another. The first may lack the last
-        # entries. If it needs the votes of all survivors, it can't win without ours, so this server
-        # moves its own campaign forward.
+        # After the leader's death, the servers campaign one after another. This candidate's log is
+        # behind ours, so we refuse it. If a majority takes the votes of all surviving voters, as in
+        # a cluster of three, the candidate can't win. Then start our own campaign earlier.
         if not up_to_date and len(self.membership.voters) - 1 <= self.membership.quorum:
             self._timer.on_candidate_lost()
         self._answer_vote(message, granted=granted)
@@ -484,7 +508,9 @@ class RaftCore:
     def _count_vote(self, voter: MemberId, granted: bool) -> None:
         self._votes[voter] = granted  # by voter, so that a repeated answer counts once
         if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):
-            return  # a leader may still be alive; the pre-vote is repeated soon
+            # A voter that has not granted the pre-vote may be a live leader. So wait for its
+            # answer, or for the next pre-vote.
+            return
         if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
             if self.role is Role.PRE_CANDIDATE:
                 self._campaign(pre_vote=False)
@@ -752,7 +778,8 @@ class RaftCore:
             raise self.not_leader_error()
         if not self._may_change_membership:
             raise BusyError("another change is in progress; try again")
-        # Without a majority the change could neither be committed nor taken back.
+        # Refuse the change unless a majority of the new voters answers. It takes effect at once, so
+        # without that majority it could be neither committed nor undone.
         answering = self.leadership.active_members
         if not changed.has_quorum(answering):
             count = len(set(answering).intersection(changed.voters))
@@ -773,9 +800,9 @@ class RaftCore:
 
     @property
     def _may_change_membership(self) -> bool:
-        # Only one change may be in progress. A new leader must also first commit an entry of its
-        # own term: an earlier leader may have begun a different change, and the majorities of the
-        # two changes need not overlap (thesis 4.1).
+        # Only one change may be uncommitted at a time. A new leader must also first commit an entry
+        # of its own term. Otherwise a different change that an earlier leader began could still
+        # win, and the majorities of the two changes need not overlap (thesis 4.1).
         may_change = self.committed_in_own_term and self.membership_is_settled
         return may_change and self.leadership.transferee is None
 
@@ -783,8 +810,8 @@ class RaftCore:
     def is_removed(self) -> bool:
         """Whether a committed membership change has removed this server from the cluster.
 
-        A server that never received the entry that added it can't tell from its log. Its driver
-        asks the other servers instead.
+        This is False on a removed server that never received the entry that added it, because its
+        log looks like that of a server which is yet to be added.
         """
         return not self._has_vote and self._memberships.is_removed(self.log.commit_index)
 
@@ -860,24 +887,27 @@ class RaftCore:
         self._continue_leader_transfer()
 
     def _pass_over_transferee(self, transferee: MemberId) -> None:
-        """Replace a transferee that has failed with the next candidate.
+        """Redirect a leadership transfer to the next voter, because ``transferee`` has failed.
 
-        If there is none, end the transfer early where that is safe, so that writes can resume.
+        If no other voter is suitable, end the transfer early where that is safe, so that writes can
+        resume.
         """
         leadership = self.leadership
         if others := [*filter(self.may_take_over, leadership.next_transferees)]:
             self._set_transferee(others)
         elif not self._is_transferee_notified or transferee in self.detector.local.down_links:
-            # End the transfer, unless the transferee was sent TimeoutNow and is merely silent. Such
-            # a server campaigns when it wakes up, and can win only if nothing was written
-            # meanwhile. So that transfer runs until its deadline.
+            # End the transfer now, so that writes resume. This branch leaves out a transferee that
+            # was sent TimeoutNow and is silent but still connected. That server will campaign when
+            # it wakes up, and can win only if nothing was written meanwhile. So its transfer runs
+            # until the deadline.
             leadership.transfer_until_ticks = leadership.now_ticks
 
     def _continue_leader_transfer(self) -> None:
-        """Send TimeoutNow once everything is committed and the transferee has the whole log.
+        """Send TimeoutNow to the intended new leader once it has the whole, committed log.
 
-        The transferee must also have answered very recently. A hung server would read the message
-        only when it wakes up, and depose the leader with an election that it can no longer win.
+        That server must also have answered very recently. If it hangs, it would read TimeoutNow
+        only when it wakes up. It would then depose the leader with an election that it can no
+        longer win.
         """
         if self.is_witness:
             successor = self.leadership.pick_witness_successor(self.list_transferees())
@@ -889,12 +919,14 @@ class RaftCore:
             return
         progress = self.leadership.progress[target]
         if self.leadership.now_ticks - progress.heard_ticks >= self.config.suspicion_ticks_min:
-            # Ask the transferee for a sign of life, unless it still owes the answer to a heartbeat.
+            # The target has not answered recently. Send a heartbeat to get a sign of life from it,
+            # unless an earlier heartbeat is still unanswered.
             if progress.acked_round >= progress.due_round:
                 self.leadership.start_round()
         elif progress.match_index == self.log.last_index:
-            # TimeoutNow depends only on the term, which a leader already has on disk. So it need
-            # not wait for a write in progress, which may hang.
+            # If a disk write is in progress, send TimeoutNow without waiting for it, because the
+            # disk may hang. That is safe: the message carries only the term, which a leader already
+            # has on disk.
             messages = self.immediate_messages if self.is_writing else self._messages
             messages.append(TimeoutNow(self.member_id, target, self.term))
             self._is_transferee_notified = True
@@ -909,8 +941,9 @@ class RaftCore:
     def may_compact_log(self) -> bool:
         """Whether entries may be dropped from the front of the log.
 
-        A witness, which stores the log but no state, must keep its log while no server with the
-        data leads. The other servers may need those entries to catch up.
+        This is False only on a witness, which stores the log but no state, while it leads or knows
+        no leader. The other servers may then need its entries to catch up, and it has no snapshot
+        to send instead.
         """
         return not self.is_witness or self.serving_id is not None
 
@@ -930,8 +963,9 @@ class RaftCore:
     ) -> None:
         """Queue the reply to a snapshot chunk.
 
-        The reply leaves with the next Ready, so everything that it reports is durable by then. A
-        chunk of an older term gets no reply, because its sender has been deposed.
+        The reply is sent only after the pending disk writes, so everything that it reports is
+        durable by then. A chunk of an older term gets no reply, because its sender has been
+        deposed.
         """
         if chunk.term == self.term:
             self._messages.append(
@@ -946,10 +980,10 @@ class RaftCore:
             )
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Adopt a received snapshot that is now this server's durable state.
+        """Adjust the log to a received snapshot, which the driver has already installed durably.
 
         If the log contains the snapshot's last entry, the log is kept (paper figure 13, step 6).
-        Otherwise it is emptied: in memory now, and on disk with the next Ready. Nothing changes if
+        Otherwise it is emptied: in memory now, and on disk with the next write. Nothing changes if
         the commit index has already reached the snapshot's index.
         """
         index, term, *_ = snapshot
@@ -963,8 +997,9 @@ class RaftCore:
             commit_index = self.log.commit_index
             self.truncated_count += max(0, self.log.last_index - index)
             if self.log.last_index > commit_index and self.log.last_term == self._led_term:
-                # This server appended these entries as leader, and did not see them commit. The
-                # next leader may have committed some of them, so the count is only an upper bound.
+                # Tell the operator that entries are discarded which this server appended as leader
+                # and did not see commit. The next leader may have committed some of them, so the
+                # number that is really lost may be lower.
                 uncommitted = self.log.last_index - commit_index
                 self._log_events.append(f"rolled back entries={uncommitted} at most")
             self.log.reset(index, term)
@@ -977,7 +1012,7 @@ class RaftCore:
 
     @property
     def has_ready(self) -> bool:
-        """Whether ``ready`` would return a Ready."""
+        """Whether ``ready`` would return something: changes to write, or messages to send."""
         return self._ready_out is None and (
             bool(self._messages)
             or self.log.has_unwritten
@@ -987,18 +1022,22 @@ class RaftCore:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a Ready is outstanding, awaiting ``advance``."""
+        """Whether a disk write is in progress: ``ready`` was called, but not yet ``advance``."""
         return self._ready_out is not None
 
     @property
     def is_term_durable(self) -> bool:
-        """Whether the current term is on disk. Messages that depend only on it may then be sent."""
+        """Whether the current term is on disk.
+
+        If so, a message that promises nothing but the term may be sent without waiting for a write.
+        """
         return self._saved_hard_state.term == self.term
 
     def ready(self) -> Ready | None:
         """Return what to write to disk and the messages to send afterwards, or None.
 
-        Only one Ready is outstanding at a time: call ``advance`` to get the next one.
+        After the write, call ``advance``. Until then this method returns None, and new output
+        accumulates.
         """
         if not self.has_ready:
             return None
@@ -1014,7 +1053,10 @@ class RaftCore:
         return self._ready_out
 
     def advance(self, ready: Ready) -> None:
-        """Record that ``ready`` has been written to disk. Its messages may then be sent."""
+        """Record that the hard state and the entries in ``ready`` are on disk.
+
+        This server's own vote and its own copy of the entries count from now on.
+        """
         assert ready is self._ready_out
         self._ready_out = None
         if ready.hard_state is not None:

@@ -1,13 +1,13 @@
 """Decides whether this server is cut off, so that its clients should move to another server.
 
-The decision uses the pings of ``raft/core/failure_detector.py``. It comes sooner than the
-detector's own findings, because a wrong verdict here causes no election. It is made even with
-``early_failover`` off.
+The decision uses the pings of ``raft/core/failure_detector.py``, even with ``early_failover`` off.
+A server *hears* a peer while that peer answers its pings. A mistake here causes no election, so
+this module can give up on a peer sooner than the failure detector does.
 
 Rule 1: a server is cut off if it hears neither a majority nor a leader that hears a majority. It is
 also cut off if another voter hears a leader and this server does not.
-Rule 2: a leader that is silent towards everyone cuts nobody off, because clients would be no better
-off at another follower.
+Rule 2: if nobody hears the leader, no follower counts as cut off for that, because its clients
+would be no better off at another follower.
 Rule 3: time in which this server did not read its sockets does not count as a peer's silence, and
 a busy peer is given more time.
 
@@ -23,34 +23,43 @@ from raft.core.membership import MemberId, Membership
 from raft.core.peer_health import SILENT_TICKS, PeerHealth
 from raft.core.ready import RaftConfig
 
-# A peer is unheard when a ping is unanswered for this long plus the network's round trip.
+# A peer counts as out of contact once a ping to it has been unanswered for this long plus the
+# network's round trip time.
 UNHEARD_TICKS: Final = 65
-# Under load, the limit is this many times the peer's longest round trip, if that is longer.
+# If this server or the peer is busy, a ping may stay unanswered for this many times the peer's
+# longest recent round trip, even if that exceeds UNHEARD_TICKS.
 LONGEST_ROUND_TRIPS: Final = 2
-# A server reports that it hears the leader for HEARD_MS after the leader's last answer, even if the
-# leader has failed since. So such reports are ignored until this server has missed the leader for
-# DOUBT_TICKS, which is longer than HEARD_MS plus a ping interval. If the reports then continue for
-# BYPASSED_TICKS, this server is cut off.
+# A server tells its peers that it hears the leader for this long after the leader's last answer.
 HEARD_MS: Final = 250
+# So a peer's "I hear the leader" may be out of date. This server believes it only after it has had
+# no answer from the leader for this long itself, which is more than HEARD_MS plus a ping interval.
 DOUBT_TICKS: Final = 40
+# If a peer then goes on hearing the leader for this long, the leader is alive and this server is
+# cut off.
 BYPASSED_TICKS: Final = 35
 
 
 class Contact:
-    """One server's contact with its leader and with the majority. Any thread may read the findings."""
+    """Tracks whether this server can reach its leader and a majority.
+
+    Any thread may read the public fields.
+    """
 
     def __init__(self, member_id: MemberId, config: RaftConfig) -> None:
         self._member_id, self._tick_ms = member_id, config.tick_ms
-        self._ticks_max = config.election_ticks_min  # the longest silence allowed to a busy peer
-        # For how long no leader has been known, or a ping to the leader has been unanswered.
+        self._ticks_max = config.election_ticks_min  # the most that any ping may stay unanswered
+        # For how long this server has known no leader, or has waited for the leader to answer a
+        # ping.
         self.leaderless_ticks = 0
-        # For how long another voter has heard a leader while this server has not.
+        # For how long another voter has reported answers from the leader while this server has got
+        # none.
         self._bypassed_ticks = 0
-        # The findings, as of the last tick.
+        # Whether clients should move to another server, and whether the leader has stopped
+        # answering this server. ``tick`` updates both.
         self.is_cut_off = False
         self.is_leader_silent = False
-        # Whether the leader has answered just now. On the leader itself: whether it hears a
-        # majority.
+        # On a follower: whether the leader has just answered a ping, and said that a majority
+        # answers its own pings. On the leader: whether a majority answers its pings.
         self.hears_leader = False
 
     def tick(
@@ -64,7 +73,11 @@ class Contact:
         down_links: Collection[MemberId],
         is_busy: bool,
     ) -> None:
-        """Update the findings. ``ticks`` counts only time in which this server read its sockets."""
+        """Decide anew whether this server is cut off, and whether the leader is silent.
+
+        ``ticks`` is the time since the last call. It must leave out any time in which this server
+        did not read its sockets, because answers may have been waiting there.
+        """
         for peer in peers.values():
             peer.unheard_ticks += ticks * peer.is_awaited
         unheard = {each for each, peer in peers.items() if self._is_unheard(peer, is_busy=is_busy)}
@@ -100,7 +113,8 @@ class Contact:
         if report is not None and report.is_in_long_work:
             limit_ticks = self._ticks_max
         elif is_busy or (report is not None and report.is_busy):
-            # The limit is capped, because the longest round trip may include a hang or a partition.
+            # Under load, allow a multiple of the peer's longest round trip. Cap that, because the
+            # longest round trip may have been caused by a hang or a partition.
             busy_ticks = min(LONGEST_ROUND_TRIPS * peer.longest_ms // self._tick_ms, SILENT_TICKS)
             limit_ticks = max(limit_ticks, busy_ticks)
         return peer.unheard_ticks >= min(limit_ticks, self._ticks_max)

@@ -27,7 +27,8 @@ import random
 
 from raft.core.ready import RaftConfig
 
-# Attempts with a short pause after the leader's death, before falling back to the timeout.
+# After the leader's death, a server campaigns up to this many times with only short pauses. Then it
+# returns to the normal election timeout.
 DEAD_LEADER_ATTEMPTS_MAX = 4
 
 
@@ -37,16 +38,19 @@ class ElectionTimer:
     def __init__(self, config: RaftConfig, rng: random.Random) -> None:
         self._config = config
         self._rng = rng
-        # After the leader's death: how many quick campaigns are left, and how many other servers
-        # campaign before this one.
+        # How many campaigns with a shortened timeout are left. It is 0 except after a leader's
+        # death.
         self._attempts = 0
+        # After a leader's death the servers campaign in turn. This many go before this server.
         self._rank = 0
         self.elapsed_ticks = 0
         self.timeout_ticks = 0
         self.restart()
-        # The ticks left in the startup phase, or 0 once it is over.
+        # For its first election timeout, or until it hears a leader, a server sends frequent
+        # pre-votes to find out whether anybody leads. This counts down that startup phase, and is 0
+        # afterwards.
         self._start_ticks = config.election_ticks_min - 1
-        self._pause_ticks = self._random_startup_ticks()  # until the next startup pre-vote
+        self._pause_ticks = self._random_startup_ticks()  # until the startup phase's next pre-vote
 
     def tick(self) -> bool:
         """Advance by one tick. On timeout, restart the timer and return True."""
@@ -58,7 +62,11 @@ class ElectionTimer:
         return True
 
     def tick_startup(self) -> bool:
-        """Advance the startup phase by one tick. True if a unanimous pre-vote is due."""
+        """Advance the startup phase by one tick, and return True if a pre-vote is due.
+
+        A server that has just started asks all voters for a pre-vote. If all grant it, none of them
+        leads, and the server need not wait for the election timeout.
+        """
         if self._start_ticks == 0:
             return False
         self._start_ticks -= 1
@@ -89,34 +97,41 @@ class ElectionTimer:
         self.elapsed_ticks = 0
 
     def on_voted(self) -> None:
-        """Postpone the next startup pre-vote, so that the election just voted in can finish."""
+        """Note that this server has voted, and give that election time to finish.
+
+        This postpones the next of the pre-votes that a server repeats just after its start.
+        """
         self._pause_ticks += self._config.vote_ticks
 
     def on_leader_contact(self) -> None:
         self.elapsed_ticks = 0
         self._start_ticks = 0
         if self._attempts > 0:
-            # Return to the usual timeout. The short one that was chosen after the last leader's
-            # death could expire between two heartbeats.
+            # There is a leader again, so return to the normal election timeout. The shortened one,
+            # which was set when the previous leader died, could expire between two heartbeats.
             self._attempts = 0
             self.restart()
 
     def on_leader_died(self, rank: int) -> None:
-        """Shorten the timeout; ``rank`` other servers campaign before this one."""
+        """Shorten the election timeout, because the leader is known to be dead.
+
+        To avoid a split vote, the servers campaign in turn. ``rank`` of them go before this one.
+        """
         self._rank = rank
         self._attempts = DEAD_LEADER_ATTEMPTS_MAX
         self.restart()
 
     def on_candidate_lost(self) -> None:
-        """Campaign earlier, because a server ahead in the order has campaigned and can't win.
+        """Move this server's campaign one position forward, because an earlier candidate can't win.
 
-        This applies only to the first attempt after the leader's death.
+        After the leader's death, the servers campaign in turn. This method has an effect only
+        before this server's first such campaign.
         """
         if self._attempts == DEAD_LEADER_ATTEMPTS_MAX and self._rank > 0:
             self._rank -= 1
             self.timeout_ticks -= self._config.dead_leader_ticks
 
     def on_election_won(self) -> None:
-        """Return to the usual timeout, for when this server stops leading."""
+        """End any shortened timeouts, so that the normal one applies after stepping down."""
         self._attempts = 0
         self._start_ticks = 0

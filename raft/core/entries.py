@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from raft.core.membership import MemberId
 
-# The largest data of one entry. A message between nodes must be able to hold it.
+# The size limit for the data of one entry. A message between nodes must be able to hold that much.
 DATA_BYTES_MAX: Final = 79 << 20
 
 
@@ -23,7 +23,9 @@ class EntryKind(IntEnum):
     COMMAND = 0  # bytes for the state machine
     NOOP = 1  # the first entry of each term (thesis 6.4, step 1)
     MEMBERSHIP = 2  # Membership.encode()
-    MARK = 3  # identifies the origin of the next commands (``raft/requests/forwarding.py``)
+    # Precedes commands that a follower has forwarded, so that the follower can recognize them when
+    # it applies them (``raft/requests/forwarding.py``).
+    MARK = 3
     CHUNK = 4  # a piece of a long command (``raft/core/chunks.py``)
     PART = CHUNK  # an alias for code written against version 0.6.0
     # The protocol number that all members support, in decimal digits
@@ -32,24 +34,33 @@ class EntryKind(IntEnum):
 
 
 class EntryChunk(bytes):
-    """The data of a CHUNK entry. Its type distinguishes it from commands in the same proposal."""
+    """The data of a CHUNK entry, which is a piece of a long command.
+
+    A proposal is a list of bytes objects. This subclass marks those that are not ordinary commands.
+    """
 
     kind = EntryKind.CHUNK
 
 
 class AgreedProtocol(bytes):
-    """The data of a PROTOCOL entry, distinguished from commands by its type."""
+    """The data of a PROTOCOL entry, which records the protocol number that all members support.
+
+    A proposal is a list of bytes objects. This subclass marks those that are not ordinary commands.
+    """
 
     kind = EntryKind.PROTOCOL
 
 
 def entry_kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
-    """Return the entry kind that the type of ``data`` declares, or ``usual`` for plain bytes."""
+    """Return the kind of entry that ``data`` must be logged as.
+
+    An ``EntryChunk`` or an ``AgreedProtocol`` has its own kind. Plain bytes get the kind ``usual``.
+    """
     return getattr(data, "kind", usual)
 
 
 class UnknownKindError(ValueError):
-    """An entry is of a kind that only a later version knows."""
+    """An entry is of a kind that only a later version of this library knows."""
 
 
 class Entry(NamedTuple):

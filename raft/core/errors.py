@@ -29,11 +29,15 @@ class NoLeaderError(RaftError):
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason or "no leader is known")
-        self.reason = reason  # "" if no leader is known
+        self.reason = reason  # why a known leader can't serve; "" if no leader is known
 
 
 class AskAgainError(NoLeaderError):
-    """The request waited for a leader and was definitely not executed. Retry now if needed."""
+    """The request had to wait for a leader, and was definitely not executed.
+
+    It is handed back instead of being executed late, because its caller may have given up. A caller
+    that still wants it can retry at once.
+    """
 
 
 class BusyError(RaftError):
@@ -41,7 +45,10 @@ class BusyError(RaftError):
 
 
 class OutdatedError(RaftError):
-    """The request was checked against outdated state: see ``RaftNode.reject_older_than``."""
+    """The state has changed since the caller checked the request, for example for permissions.
+
+    Repeat the check, and retry. See ``RaftNode.reject_older_than``.
+    """
 
 
 class TooLargeError(RaftError):

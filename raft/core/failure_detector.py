@@ -1,4 +1,4 @@
-"""The failure detector: finds silent peers, slow peers and cut links, much sooner than the timers.
+"""The failure detector: finds silent peers, slow peers and cut links before an election timeout.
 
 While clients are active, every server pings the voters ten times a second, and their event loops
 answer at once. Each ping and answer carries the sender's view of the cluster. An idle, healthy
@@ -7,14 +7,14 @@ off (``contact``). Pings depend on nothing that must be durable, so they do not 
 
 Rule 1: nothing here matters for safety. The core only campaigns or transfers earlier than it would
 have, by the usual rules.
-Rule 2: no server acts alone. A leader is abandoned only when a majority *suspects* it, each server
-because of its own unanswered pings. So one cut link starts no election.
+Rule 2: no server acts alone. A server *suspects* the leader when its own pings go unanswered, and
+an election starts only when a majority suspects the leader. So one cut link starts no election.
 Rule 3: peers are compared with each other, and with their own past. A server that is slow itself
 sees all peers as late, and therefore blames none of them.
 Rule 4: a busy leader is not treated as slow, because its successor would be just as busy.
 Rule 5: the wait for a silent peer adapts to the measured delays, as in an accrual detector
-(Hayashibara et al., SRDS 2004). A hang does not count as a delay, so it does not lengthen the next
-wait.
+(Hayashibara et al., SRDS 2004). A silence of over a second counts as a hang and not as a delay, so
+it does not lengthen the next wait.
 
 No I/O. ``raft/core/transfer_policy.py`` decides what a leader does about the findings.
 """
@@ -39,45 +39,57 @@ PING_TICKS: Final = 10
 # and that time must not count as a peer's silence.
 TICKS_AT_ONCE_MAX: Final = 12
 ACTIVE_TICKS: Final = 500  # a server keeps pinging for this long after a client's request
-# A server also pings for this long after a ping from another server that has requests.
+# A server without requests of its own pings for this long after a peer's ping has said that the
+# peer has requests.
 JOINED_TICKS: Final = 100
-# An idle server pings at most this often when the application asks whether it is cut off.
+# An idle server normally sends no pings. When the application asks whether the server is cut off,
+# it does ping, but at most once in this many ticks.
 ASKED_TICKS: Final = 50
-# If the leader is then silent for this long, the server pings as often as if it had requests.
+# If the application asks whether this server is cut off, and the leader has been silent or unknown
+# for this long, the server starts pinging at the full rate.
 ASKED_DOUBT_TICKS: Final = 20
 # Every fifth ping fills a packet, because some broken links lose only large ones.
 PADDED_EVERY: Final = 5
 PADDING: Final = bytes(1500)
-ROUND_TRIPS_MIN: Final = 10  # a leader may be silent for at least this many usual round trips
-# A busy leader may be silent for at least this many times its longest round trip.
+# A leader is not suspected until it has been silent for this many of its typical round trips.
+ROUND_TRIPS_MIN: Final = 10
+# A busy leader is not suspected until it has been silent for this many times its longest recent
+# round trip.
 LONGEST_ROUND_TRIPS_MIN: Final = 4
-# Any peer may be silent for one ping interval plus this many times its longest recent delay.
+# A peer may be silent for one ping interval plus this many times its longest recent round trip
+# before it counts as failed.
 NOISE_FACTOR: Final = 2
-# The cap on the wait that NOISE_FACTOR gives. It leaves time to fail over within a client's timeout
-# of one second, even after an earlier stall.
+# The cap on the silence that NOISE_FACTOR allows. Even if an earlier stall has made the longest
+# round trip large, a failover then fits within a client's timeout of one second.
 MARGIN_TICKS_MAX: Final = 60
-# The longest extra wait for a busy leader once another voter suspects it too. A leader's load
-# delays its answers to all followers alike. So longer round trips that only this server has
-# measured are taken as its own problem.
+# A busy leader may be silent for several of its longest round trips, but at most this long if
+# another voter already suspects it. A leader's load delays all followers alike. So if another
+# follower has run out of patience, this server's long round trips were not caused by that load.
 SECONDED_MS_MAX: Final = 1500
-LINK_EVIDENCE_MS: Final = 3000  # how long a link must work, or fail, to be judged
-# A peer is slow if its answers were late in this many seconds of the measuring window, while the
-# fastest other peer's answers were not.
+# A link between two voters must work for this long to count as good, or fail for this long to count
+# as cut.
+LINK_EVIDENCE_MS: Final = 3000
+# A peer counts as slow if late answers came from it in at least this many of the last ten seconds,
+# while the fastest other peer was hardly ever late.
 LATE_SECONDS_MIN: Final = 4
-COMPLAINT_WINDOW_S: Final = 5  # the leader is judged on this shorter window
+# To decide whether the leader is slow, only the late answers of this many seconds are counted.
+COMPLAINT_WINDOW_S: Final = 5
 
 
 class LocalHealth(NamedTuple):
     """The facts about this server that the driver passes to the failure detector."""
 
     has_requests: bool = False  # a request has arrived since the last tick
-    is_in_long_work: bool = False  # the event loop may be unable to answer for seconds
+    # This server is doing work that may hold the GIL, so it may not answer pings for seconds.
+    is_in_long_work: bool = False
     is_busy: bool = False  # the server's CPU or network load is high
     has_bad_disk: bool = False
     down_links: Collection[MemberId] = ()
-    old_peers: Collection[MemberId] = ()  # peers whose version does not support pings
-    unfit_peers: Collection[MemberId] = ()  # peers that would refuse to campaign
-    is_loop_late: bool = False  # the event loop lags, so answers may be waiting unread
+    old_peers: Collection[MemberId] = ()  # peers whose version is too old to support pings
+    unfit_peers: Collection[MemberId] = ()  # peers that must not lead: too old, or corrupt
+    # The event loop's current iteration is taking long, so the peers' answers may be waiting
+    # unread.
+    is_loop_late: bool = False
 
 
 class CoreState(Protocol):
@@ -101,28 +113,32 @@ class FailureDetector:
         self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
         self.local = LocalHealth()
         self.contact = Contact(core.member_id, core.config)
-        # True if the application has asked about ``contact`` since the last tick. Any thread may
-        # set it.
+        # True if the application has asked since the last tick whether this server is cut off. The
+        # next tick then pings the peers even if the server is idle. Any thread may set it.
         self.is_asked = False
         self.now_ms = 0  # the time passed to the latest call
-        self._awake_since_ms = -math.inf  # the end of this server's last stall
-        # For how many more ticks to ping, because of this server's requests and of another
-        # server's.
+        # When this server last resumed after it had not run for a while, as after SIGSTOP.
+        self._awake_since_ms = -math.inf
+        # For how many more ticks this server keeps pinging. The first counter is for its own
+        # clients' requests, and the second for requests that a peer has reported.
         self._active_ticks = self._joined_ticks = 0
         self._ticks_since_ping = 0
         self._pings_count = 0
-        # The problems that the last ping reported. When they change, a new ping is sent at once.
+        # The problems that this server's last ping reported, such as a silent leader or a bad disk.
+        # When they change, a new ping is sent at once.
         self._sent_view: tuple[object, ...] = (False, False, False, 0)
-        # Set by the transfer policy: how long all servers refrain from another transfer.
+        # Nonzero while this leader transfers the leadership on its own initiative. Its pings then
+        # tell all servers not to start another such transfer for this many seconds.
         self.transfer_pause_s = 0
-        # The current term's leader. Unlike the core's field, it stays set when the leader is
-        # suspected.
+        # The current term's leader. The core clears its own ``leader_id`` when it gives up on a
+        # silent leader. This field stays set, so that the detector goes on watching that server.
         self.leader_id: MemberId | None = None
         self._term = self._led_since_ms = 0
-        self._doubt_ticks = 0  # ticks since the leader last answered or was seen to commit
+        # For how long the leader has neither answered a ping nor advanced its commit index.
+        self._doubt_ticks = 0
         self._seen_commit_index = 0
         self.suspects_leader = False
-        # The findings, as of the last ping.
+        # The peers that answer pings late while another peer does not. ``_judge`` updates this.
         self.slow_peers: frozenset[MemberId] = frozenset()
         # The round trip to the leader. On the leader itself: the round trip to the nearest voter.
         self.network_delay_ms = 0
@@ -137,14 +153,17 @@ class FailureDetector:
         self.local = local
         ticks = min(ticks, TICKS_AT_ONCE_MAX)
         is_asked, self.is_asked = self.is_asked, False
-        # Only the other voters' pings can tell whether the leader has failed, or the link to it.
+        # The application wants to know whether this server is cut off, and the leader is silent.
+        # Start pinging at the full rate, because only the other voters' answers can tell whether
+        # the leader has failed or just our link to it.
         is_in_doubt = is_asked and self.contact.leaderless_ticks >= ASKED_DOUBT_TICKS
         is_needed = local.has_requests or is_in_doubt
         self._active_ticks = ACTIVE_TICKS if is_needed else self._active_ticks - ticks
         self._joined_ticks -= ticks
         self._ticks_since_ping += ticks
         if local.is_in_long_work:
-            # Do not count this time as silence, because the peers' answers may be waiting unread.
+            # This server is busy with long work and may not be reading its sockets. The peers'
+            # answers may be waiting there, so do not count this time as their silence.
             ticks = 0
         for peer in self.peers.values():
             peer.silent_ticks += ticks * peer.is_awaited
@@ -172,8 +191,8 @@ class FailureDetector:
             interval_ticks = self._core.config.heartbeat_ticks if any(view) else math.inf
         if view == self._sent_view and self._ticks_since_ping < interval_ticks:
             if not self.is_active:
-                # An idle server sends no pings, but must still expire old findings and use new
-                # reports.
+                # No ping is due, but judge the peers anyway. Old measurements must expire, and
+                # pings from the peers may have reported new problems.
                 self._judge()
             return []
         self._sent_view = view
@@ -185,7 +204,7 @@ class FailureDetector:
         self.now_ms = now_ms
 
     def pings(self) -> list[Ping]:
-        """Judge the peers afresh, and return a ping for each."""
+        """Update which peers are slow and which links are cut. Return a ping for each voter."""
         self._ticks_since_ping = 0
         self._pings_count += 1
         self._judge()
@@ -196,13 +215,14 @@ class FailureDetector:
         return [report._replace(to=voter, padding=padding) for voter in self._pinged]
 
     def on_ping(self, ping: Ping, now_ms: int) -> list[Ping]:
-        """Record a ping or an answer. Returns the answer to send, if any."""
+        """Record a peer's ping, or its answer to ours. Return the answer to send, if any."""
         self._set_time(now_ms)
         if self._core.membership.is_voter(ping.sender):
             self.peers[ping.sender].on_report(ping, now_ms, self._awake_since_ms)
-        # A server starts pinging when a peer has requests. The leader may be cut off from the only
-        # such peer, so it also starts when it is pinged by a voter that reaches all others. That
-        # second condition applies only to the leader, so the pings still end when the requests do.
+        # Start pinging if the sender has client requests. A leader also starts if the sender
+        # reaches all voters, because the sender may be pinging for a third server that has requests
+        # and that the leader can't reach. Followers must not do that, or the servers would keep
+        # each other pinging after the requests have ended.
         if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
@@ -221,20 +241,26 @@ class FailureDetector:
         return [self._report(member_id, self.now_ms, is_answer=False)] if is_lost else []
 
     def on_partial_message(self, member_id: MemberId) -> None:
-        """Count part of a long message as a sign of life. A ping's answer may be behind it."""
+        """Count a partly received message as a sign of life from this peer.
+
+        The peer's answer to our ping may be queued behind that long message.
+        """
         if member_id in self.peers:
             self.peers[member_id].silent_ticks = self.peers[member_id].unheard_ticks = 0
         if member_id == self.leader_id:
             self._doubt_ticks = 0
 
     def on_append_reply(self, member_id: MemberId) -> None:
-        """Count an append reply as a sign of life. Our ping may be queued behind our entries."""
+        """Count a follower's reply to an append as a sign that this server is in contact with it.
+
+        Our ping to that follower may be stuck behind the entries that we are sending it.
+        """
         if member_id in self.peers:
             self.peers[member_id].unheard_ticks = 0
 
     @property
     def is_active(self) -> bool:
-        """Whether this server or another one has had requests lately."""
+        """Whether pings go out at the full rate, because some server has had requests lately."""
         return max(self._active_ticks, self._joined_ticks) > 0
 
     @property
@@ -283,10 +309,11 @@ class FailureDetector:
                 yield report
 
     def standing_report(self, member_id: MemberId) -> Ping | None:
-        """Return a peer's latest ping or answer, if it is at most an election timeout old.
+        """Return a peer's latest ping or answer, or None if that is older than an election timeout.
 
-        A peer with a lasting problem reports it once per heartbeat interval even when the cluster
-        is idle, so this longer age limit always covers such a report.
+        Use this to learn of a peer's lasting problems, such as a bad disk. In an idle cluster the
+        peer repeats those only once per heartbeat interval, so the one-second limit of ``reports``
+        would often miss them.
         """
         config, peer = self._core.config, self.peers.get(member_id)
         age_ms_max = config.election_ticks_min * config.tick_ms
@@ -303,7 +330,8 @@ class FailureDetector:
         if self._term != core.term or (core.leader_id or self.leader_id) != self.leader_id:
             self._term, self.leader_id = core.term, core.leader_id
             self._doubt_ticks, self._finds_leader_slow, self._led_since_ms = 0, False, self.now_ms
-        # A leader that commits has a majority, even if its answers are queued behind entries.
+        # A rising commit index shows that the leader is alive and has a majority. So do not suspect
+        # it, even if its answers to our pings are stuck behind entries.
         has_committed = core.leaders_commit_index != self._seen_commit_index
         self._seen_commit_index = core.leaders_commit_index
         leader = self.peers.get(self.leader_id or "")
@@ -318,25 +346,33 @@ class FailureDetector:
         )
 
     def _silence_ticks(self, peer: PeerHealth) -> float:
-        """Return the ticks for which a peer may be silent, based on its longest recent delay."""
+        """Return for how many ticks this peer may leave a ping unanswered.
+
+        The limit grows with the longest round trip that the peer has had recently.
+        """
         config = self._core.config
         noise_ms = math.inf if self.local.is_loop_late else peer.noise_ms
         noise_ticks = noise_ms / config.tick_ms
         ticks = min(PING_TICKS + NOISE_FACTOR * noise_ticks, MARGIN_TICKS_MAX)
-        # Despite the cap, wait out a stall as long as the last one, so that a recurring stall does
-        # not depose the leader again.
+        # Whatever the cap says, allow a silence as long as the peer's longest recent round trip.
+        # Otherwise a leader that stalls regularly would be deposed each time.
         ticks = max(ticks, PING_TICKS + noise_ticks)
         return max(min(ticks, config.suspicion_ticks), config.suspicion_ticks_min)
 
     def _suspicion_ticks(self, leader: PeerHealth) -> float:
-        """Return the ticks for which the leader may be silent, based on its distance and load."""
+        """Return for how many ticks the leader may be silent, given its distance and load.
+
+        The leader is suspected only when both this limit and that of ``_silence_ticks`` have
+        passed.
+        """
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
         wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms
         if report is not None and report.is_busy:
-            # A stall that the leader has survived in office is taken as normal for its load. A
-            # stall from before it led may have been a hang, and is left out.
+            # Allow a busy leader a multiple of its longest round trip. If it has had such a delay
+            # during its term without being replaced, the delay is normal for its load. A long delay
+            # from before its term may have been a hang, so that is left out.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
             busy_ms = LONGEST_ROUND_TRIPS_MIN * longest_ms
             if busy_ms > SECONDED_MS_MAX and any(each.suspects_leader for each in self.reports()):
@@ -355,7 +391,10 @@ class FailureDetector:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether so many voters are silent that they may be electing another leader."""
+        """Whether this server and the voters that still answer its pings are no majority.
+
+        The silent voters may then be electing another leader.
+        """
         core = self._core
         silent = {
             each
@@ -368,7 +407,10 @@ class FailureDetector:
     # ---- Slow peers and cut links ----
 
     def is_silent(self, member_id: MemberId) -> bool:
-        """Whether this peer has stopped answering, without having announced long work."""
+        """Whether this peer has not answered pings for SILENT_TICKS.
+
+        A peer that has announced a long computation is allowed a whole election timeout.
+        """
         peer = self.peers.get(member_id)
         if peer is None or peer.silent_ticks < SILENT_TICKS:
             return False
@@ -376,7 +418,7 @@ class FailureDetector:
         return not is_excused or peer.silent_ticks >= self._core.config.election_ticks_min
 
     def is_overdue(self, member_id: MemberId) -> bool:
-        """Whether this peer has been silent for so long that a leader would be suspected."""
+        """Whether this peer has been silent for so long that it would be suspected if it led."""
         peer = self.peers.get(member_id)
         if peer is None or peer.silent_ticks < self._silence_ticks(peer):
             return False
@@ -388,7 +430,10 @@ class FailureDetector:
 
     @property
     def unreachable_bits(self) -> int:
-        """A bit mask of the voters that this server can't reach. Bit n stands for voter n."""
+        """A bit mask of the voters that this server can't reach.
+
+        Bit n stands for ``membership.voters[n]``.
+        """
         voters = self._core.membership.voters[:64]
         return sum(1 << at for at, each in enumerate(voters) if self.is_unreachable(each))
 
@@ -428,14 +473,14 @@ class FailureDetector:
     def _delay_ms(self, peer: PeerHealth) -> int:
         """Return the part of the round trip to this peer that is due to the network.
 
-        Under load even the shortest recent round trip includes queueing, so the long-term minimum
-        is used instead.
+        That is normally the shortest round trip of the last ten seconds. If either server is busy,
+        even that one includes queueing, so the shortest of the last 10 to 20 minutes is used.
         """
         is_loaded = self.local.is_busy or (peer.report is not None and peer.report.is_busy)
         return peer.baseline_ms if is_loaded else peer.shortest_ms
 
     def _reported_cuts(self) -> Iterator[frozenset[MemberId]]:
-        """The links that are down between two peers which this server reaches."""
+        """Yield each pair of peers that this server reaches, but that can't reach each other."""
         voters = self._core.membership.voters
         reached = [each for each in self._pinged if not self.is_unreachable(each)]
         for member_id in reached:
@@ -446,7 +491,10 @@ class FailureDetector:
 
     @property
     def cut_links(self) -> list[frozenset[MemberId]]:
-        """The pairs of other voters that are alive, but have been unable to reach each other for a while."""
+        """The pairs of other voters that are alive, but can't reach each other.
+
+        A pair is listed once that has lasted for LINK_EVIDENCE_MS.
+        """
         until_ms = self.now_ms - LINK_EVIDENCE_MS
         return [link for link, since_ms in self._cut_since_ms.items() if since_ms <= until_ms]
 

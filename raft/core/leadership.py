@@ -54,12 +54,12 @@ from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 # How many appends with entries may be unanswered at one follower. While one is in flight, new
 # entries accumulate for the next. With a higher limit, most messages would carry a single entry.
 INFLIGHT_MESSAGES_MAX = 1
-# The limit that applies instead when the answer is late, because the follower is far away or its
-# disk is slow. Pipelining lets such a follower apply committed entries from memory, although it
-# acknowledges only what is on its disk.
+# How many appends may be unanswered at a follower whose answer is late, because it is far away or
+# its disk is slow. It acknowledges only what is on its disk. Sending further appends without
+# waiting (pipelining) lets it apply committed entries from memory in the meantime.
 PIPELINED_MESSAGES_MAX = 4096
-# How long the leader sends every commit at once to a follower that has subscribed to commits. See
-# raft/requests/commit_subscription.py.
+# A follower can ask the leader to send it each new commit index without the usual delay. Such a
+# subscription lasts this long. See raft/requests/commit_subscription.py.
 SUBSCRIPTION_TICKS = 300
 
 
@@ -88,53 +88,61 @@ class Progress:
         self.match_index = 0
         # The next entry to send.
         self.next_index = next_index
-        # PROBE: a message is in flight, so wait for its reply or for the next heartbeat.
+        # In the state PROBE: an append is in flight, so the next one must wait for the reply or for
+        # the next heartbeat.
         self.probe_sent = False
-        # SNAPSHOT: the driver has not begun to send the snapshot yet.
+        # In the state SNAPSHOT: True until the driver has begun to send the snapshot.
         self.snapshot_due = False
-        # True if this leader is a witness and has dropped entries that the follower needs. A
-        # witness has no snapshot to send instead.
+        # True if the follower needs entries that this leader has dropped, and this leader is a
+        # witness. A witness stores only the log, so it has no snapshot to send instead.
         self.is_stranded = False
         # When this leader, if it is a witness, last sent the follower TimeoutNow.
         self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
-        # A request on the follower waits for the commits up to this index, so they are sent without
-        # delay. It is infinite while the follower subscribes to all commits. It starts at the
-        # term's first entry, whose commit decides the outcome of writes forwarded to earlier
-        # leaders.
+        # A client of the follower waits for the entries up to this index, so the follower is told
+        # without delay when they commit. It is infinite while the follower has subscribed to all
+        # commits. It starts at the first entry of this term, because a follower learns from that
+        # entry's commit whether the writes that it forwarded to earlier leaders are lost.
         self.awaited_index: float = next_index
         self.subscribed_until_ticks = 0
-        # Used by raft/core/replication_policy.py. A follower is a spare if the last commit did not
-        # need it. The two times say when it was last sent entries, and until when new ones may be
-        # held back.
+        # True if the last commit reached a majority without this follower. Such a *spare* gets its
+        # entries with a delay, in larger batches (raft/core/replication_policy.py).
         self.is_spare = False
+        # When the follower was last sent entries, and until when new ones may be held back.
         self.sent_s = self.delay_end_s = -math.inf
-        # The heartbeat round in which match_index last grew. If the follower rejects an append of a
-        # later round at or below match_index, it has lost data: an old copy of its directory was
-        # restored, or its disk did not honor a sync.
+        # The number of the heartbeat round in which match_index last grew. It tells a delayed
+        # rejection from data loss: if the follower rejects an index that it has acknowledged, in
+        # reply to a later round, it has lost entries. That happens if an old copy of its directory
+        # was restored, or its disk did not honor a sync.
         self.matched_round = 0
         self.has_lost_entries = False
-        # The newest heartbeat round that the follower should be sent, was sent, and has answered.
+        # Heartbeats are sent in numbered rounds. These are the newest round that this follower
+        # should be sent, the newest that it was sent, and the newest that it has answered.
         self.due_round = 0
         self.sent_round = 0
         self.acked_round = 0
-        # Its free disk space, from its last reply.
+        # The follower's free disk space, from its last reply.
         self.disk_space = DiskSpace.PLENTY
-        # When it last answered, in ticks of this server.
+        # When the follower last answered, as a value of ``Leadership.now_ticks``.
         self.heard_ticks = now_ticks
-        # Used for learners (raft/core/learners.py): the index that ends the current catch-up round,
-        # when that round began, and since when the learner has been receiving the log. The last of
-        # these restarts when the learner has installed its first snapshot.
+        # A learner catches up in rounds (raft/core/learners.py). Its current round ends when it has
+        # the entry at catch_up_index, and began at catch_up_since_ticks.
         self.catch_up_index = next_index - 1
         self.catch_up_since_ticks = now_ticks
+        # Since when a learner has been trying to catch up. This restarts when it has installed its
+        # first snapshot, so that the transfer does not count against its time limit.
         self.followed_since_ticks = now_ticks
         self.has_installed_snapshot = False
-        self.inflight: deque[tuple[int, int]] = deque()  # last index and bytes of each append
+        # The unanswered appends: for each, the index of its last entry and its size in bytes.
+        self.inflight: deque[tuple[int, int]] = deque()
         self._inflight_bytes = 0
 
     def may_send_entries(self, last_index: int) -> bool:
-        """Whether an append with entries may go out now, if our log ends at ``last_index``."""
+        """Whether the follower lacks entries, and no unanswered append keeps us from sending.
+
+        ``last_index`` is the end of the leader's log.
+        """
         if self.next_index > last_index:
             return False
         if self.state is ProgressState.REPLICATE:
@@ -150,9 +158,10 @@ class Progress:
         return is_within_limits and self.next_index <= last_index
 
     def needs_empty_append(self, commit_index: int) -> bool:
-        """Whether an append without entries is due, to carry a new heartbeat round or commit index.
+        """Whether an append without entries is due, as a heartbeat or to carry a new commit index.
 
-        A commit index is news only up to the last entry that the follower was sent.
+        The follower can't commit beyond the last entry that it was sent. So a commit index that
+        rises only beyond that entry is no reason to send.
         """
         if self.sent_round < self.due_round:
             return True
@@ -203,7 +212,7 @@ class Progress:
 
     @property
     def is_receiving_snapshot(self) -> bool:
-        """Whether the driver is sending a snapshot to this follower."""
+        """Whether the driver has begun to send this follower a snapshot, and has not finished."""
         return self.state is ProgressState.SNAPSHOT and not self.snapshot_due
 
     def become_snapshot(self) -> None:
@@ -247,27 +256,36 @@ class Leadership:
         self._has_vote = False  # False if this leader has removed itself
         self.now_ticks = 0  # ticks since this leadership began
         self.round = 0  # the newest heartbeat round that has begun
-        # When the last round to all followers began, and the value of ``round`` at the last tick.
+        # The tick at which the last heartbeat round to all followers began.
         self._round_began_ticks = 0
+        # The value that ``round`` had at the last tick.
         self._round_at_tick = 0
-        # For how many ticks a round has waited for a majority without any progress, and the value
-        # of ``confirmed_round`` at the last tick.
+        # ``unconfirmed_ticks`` says for how long heartbeats have been waiting for a majority's
+        # answer without any round being confirmed. ``_confirmed_at_tick`` is the value that
+        # ``confirmed_round`` had at the last tick.
         self.unconfirmed_ticks = self._confirmed_at_tick = 0
-        # The newest round that was started for reads, and the newest round that a read waits for.
+        # A read needs a heartbeat round that a majority answers. These are the newest round that
+        # was started for reads, and the newest round that a read waits for.
         self._read_round = self._wanted_round = 0
-        # The followers that are not members. Each has the tick until which it gets the log, and its
-        # match_index when that deadline was set.
+        # Servers that get the log although they are not members, because they were removed or are
+        # about to be added. For each: the tick at which replication to it ends, and its match_index
+        # when that deadline was set.
         self._non_members: dict[MemberId, tuple[int, int]] = {}
-        self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
+        # For each uncommitted proposal: the index of its last entry, and its size in bytes.
+        self._uncommitted: deque[tuple[int, int]] = deque()
         self._uncommitted_bytes = 0
-        # True if a follower waits for a new commit index, and the replication policy has not run
-        # since. Any thread may read this field.
+        # True if the commit index has moved and a follower's client is waiting for that, so the
+        # follower should be told at once. ``ReplicationPolicy.due_appends`` clears it. Any thread
+        # may read it.
         self.has_awaited_commit = False
         self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
-        self.next_transferees: list[MemberId] = []  # tried in order if the transferee fails
+        # The servers to try next, in order, if the transfer to ``transferee`` fails.
+        self.next_transferees: list[MemberId] = []
         self.transfer_until_ticks = 0
-        self.steps_down_after_transfer = False  # step down even if the transfer fails
-        # On a witness: the earliest tick at which it may send TimeoutNow again.
+        # If True, this server steps down when the transfer ends, even if nobody has taken over.
+        self.steps_down_after_transfer = False
+        # A witness that leads keeps asking other voters to take over. This is the earliest tick at
+        # which it may send the next TimeoutNow.
         self._next_successor_ticks = 0
         # Two samples of the commit index, taken an election timeout apart. The first one is
         # therefore between one and two election timeouts old.
@@ -282,13 +300,15 @@ class Leadership:
         self._uncommitted_bytes += size_bytes
 
     def record_committed(self, index: int) -> None:
-        """Update the bookkeeping just before the commit index moves to ``index``.
+        """Update the followers' progress just before the commit index moves to ``index``.
 
-        Followers that the commit did not need become spares, whose entries may be sent with a
-        delay. Also note whether a follower waits for this commit.
+        A follower that does not have that entry yet was not needed for the majority. It is marked
+        as a *spare*, which may be sent its entries with a delay. ``has_awaited_commit`` is set if a
+        follower's client waits for this commit.
         """
-        # In a cluster with a witness, only the witness may be a spare. If the other node with the
-        # data lagged, the witness would have to lead after a failover, and it can't serve.
+        # If the cluster has a witness (a voter that stores only the log), delay entries only for
+        # the witness. If a follower with the data lagged instead, the witness would have to win the
+        # election after a failure, and it can't serve clients.
         witness_id = self.membership.witness_id
         for member_id, progress in self.progress.items():
             progress.is_spare = progress.match_index < index and witness_id in (None, member_id)
@@ -305,14 +325,20 @@ class Leadership:
     # ---- Followers where somebody waits ----
 
     def await_commit(self, member_id: MemberId, index: int) -> None:
-        """Record that a request on this follower waits until the follower has applied ``index``."""
+        """Record that a client of this follower waits until the follower has applied ``index``.
+
+        The follower is then sent the entries and the commit index up to there without delay.
+        """
         if (progress := self.progress.get(member_id)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
             if progress.sent_commit < index <= self.log.commit_index:
                 self.has_awaited_commit = True
 
     def subscribe(self, subscription: CommitSubscription) -> None:
-        """Send every commit at once to the subscribed followers, until the subscription ends."""
+        """Send the subscribing follower each new commit index at once, for SUBSCRIPTION_TICKS.
+
+        With ``is_for_all``, do so for all followers.
+        """
         for member_id, progress in self.progress.items():
             if subscription.is_for_all or member_id == subscription.sender:
                 progress.awaited_index = math.inf
@@ -321,7 +347,10 @@ class Leadership:
     # ---- The set of followers ----
 
     def set_membership(self, membership: Membership) -> None:
-        """Replicate to these members from now on."""
+        """Replicate to the members of ``membership`` from now on.
+
+        A removed member gets the log for a while longer, so that it learns of its removal.
+        """
         self.membership = membership
         for member in membership.members:
             self._non_members.pop(member.member_id, None)
@@ -332,7 +361,8 @@ class Leadership:
         for member_id in self.progress:
             if membership.get(member_id) is None and member_id not in self._non_members:
                 self._extend_non_member_deadline(member_id)
-        # The new majority may not need the servers that have held up the last read round.
+        # Reads may be waiting for a heartbeat round that a removed voter never answered. With the
+        # new voters that round may count as confirmed, so that the next one can begin.
         self._start_read_round()
 
     def _add_follower(self, member_id: MemberId) -> None:
@@ -341,10 +371,10 @@ class Leadership:
             self.progress[member_id].due_round = self.round
 
     def replicate_to_non_member(self, member_id: MemberId) -> None:
-        """Replicate to this server for a while, if it is not a member.
+        """Send the log to this server for a while, if it is not a member.
 
-        The server has contacted us, so it either does not know that it was removed, or will be a
-        member soon. Only the log can inform it. Without the entry that removed it, it would request
+        A non-member that contacts the leader either is about to be added, or was removed and does
+        not know it. It can learn that only from the log. A removed server would otherwise request
         votes forever.
         """
         if self.term and self.membership.get(member_id) is None:
@@ -356,13 +386,18 @@ class Leadership:
         self._non_members[member_id] = (until_ticks, self.progress[member_id].match_index)
 
     def expire_non_members(self, membership_index: int) -> None:
-        """Stop replicating to non-members that had time to get the entry at ``membership_index``."""
+        """Stop sending the log to servers that are not members, once their time is up.
+
+        They get the log so that they learn of the latest membership, whose entry is at
+        ``membership_index``.
+        """
         for member_id, (until_ticks, match_before) in list(self._non_members.items()):
             progress = self.progress[member_id]
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
                 continue
             if match_before < progress.match_index < membership_index:
-                # The server is still behind but making progress, so give it more time.
+                # The server still lacks the latest membership but is making progress, so give it
+                # more time.
                 self._extend_non_member_deadline(member_id)
             else:
                 del self._non_members[member_id], self.progress[member_id]
@@ -376,9 +411,11 @@ class Leadership:
         self._include_all_in_round()
 
     def round_for_read(self) -> int:
-        """Return the heartbeat round that must be confirmed for a read that arrives now.
+        """Return the number of the heartbeat round that a read arriving now must wait for.
 
-        The round begins at once, or as soon as the previous read round is confirmed.
+        Once a majority has answered that round, this server is known to have led when the read
+        arrived. The round begins at once, or as soon as a majority has answered the previous round
+        for reads.
         """
         # The round has to begin after the read arrived. An answer to an earlier heartbeat would
         # prove that this server led then, and a newer leader may have answered writes since.
@@ -387,10 +424,10 @@ class Leadership:
         return self._wanted_round
 
     def _start_read_round(self) -> None:
-        """Begin a heartbeat round if reads wait for one and the previous read round is confirmed.
+        """Begin a heartbeat round if reads are waiting for one.
 
-        The round goes only to as many voters as a majority needs. The voters that have answered the
-        most recent rounds are chosen.
+        Only one round for reads runs at a time. Its heartbeats go only to as many voters as a
+        majority needs, and those that have answered most recently are chosen.
         """
         if self._wanted_round <= self.round or self.confirmed_round < self._read_round:
             return
@@ -404,7 +441,7 @@ class Leadership:
             progress.due_round = self.round
 
     def tick(self) -> None:
-        """Advance by one tick, and start a heartbeat round if one is due."""
+        """Advance by one tick: end expired transfers and subscriptions, and start heartbeats."""
         self.now_ticks += 1
         if not self.now_ticks % self.config.election_ticks_min:
             self._earlier_commits = self._earlier_commits[1], self.log.commit_index
@@ -412,8 +449,9 @@ class Leadership:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
         for progress in self.progress.values():
             if progress.subscribed_until_ticks == self.now_ticks:
-                # The subscription has expired. The follower's pending requests may still wait for
-                # any entry that is in the log now.
+                # The follower's subscription to commits has expired. Its clients may still be
+                # waiting for entries that are already in the log, so keep reporting the commits of
+                # those without delay.
                 progress.awaited_index = self.log.last_index
         confirmed_round = self.confirmed_round
         is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
@@ -422,7 +460,8 @@ class Leadership:
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif confirmed_round < self._round_at_tick:
-            # The followers chosen for a read round have not answered for a tick, so ask all.
+            # A heartbeat round for reads goes only to enough followers for a majority. They have
+            # not all answered within a tick, so send it to the other followers too.
             self._include_all_in_round()
         self._round_at_tick = self.round
 
@@ -440,9 +479,11 @@ class Leadership:
         nothing to send.
 
         With ``send_commit``, a new commit index is sent even without entries. With ``is_late``,
-        entries are sent although earlier appends are unanswered. With ``is_delaying``, work is left
-        to accumulate: a spare (a follower that the last commit did not need) gets no entries, and
-        any other follower gets entries without the new commit index.
+        entries are sent although earlier appends are unanswered.
+
+        ``is_delaying`` lets the follower do its work in larger batches. If the last commit did not
+        need this follower, it then gets no entries. Otherwise it gets the entries but not the new
+        commit index, so that it applies them later.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -487,8 +528,9 @@ class Leadership:
     def _append(
         self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...], commit_index: int
     ) -> AppendEntries:
-        # An append with entries is answered anyway, so it carries the newest heartbeat round even
-        # if this follower was not chosen for that round.
+        # Attach the number of the newest heartbeat round if this follower is due to get it. Also
+        # attach it to any append with entries, because the follower answers that anyway, and its
+        # answer then helps to confirm the round.
         is_due = progress.sent_round < (self.round if entries else progress.due_round)
         heartbeat = self.round if is_due else 0
         progress.sent_round = max(progress.sent_round, heartbeat)
@@ -514,10 +556,11 @@ class Leadership:
         progress = self.progress.get(member_id)
         if progress is None:
             return
-        # The heartbeat of the current round may have been lost too, so send it again.
+        # The last heartbeat may have been lost with the old connection, so send it again.
         progress.sent_round = 0
         progress.due_round = self.round
-        # A snapshot transfer is left alone, because the driver retries or ends it.
+        # Probe the follower's log again, unless it is being sent a snapshot. The driver resends the
+        # lost parts of a snapshot itself.
         if progress.state is not ProgressState.SNAPSHOT:
             next_index = progress.match_index + 1 if progress.match_index else progress.next_index
             self._probe_from(progress, next_index)
@@ -549,7 +592,7 @@ class Leadership:
     def snapshot_started(self, member_id: MemberId) -> None:
         """Record that the driver has begun to send this follower a snapshot.
 
-        Until the transfer ends, ``next_append_for_follower`` returns only heartbeats.
+        Until ``snapshot_ended`` is called, the follower gets only heartbeats.
         """
         self.progress[member_id].snapshot_due = False
 
@@ -598,8 +641,9 @@ class Leadership:
         if reply.success:
             return progress.record_match(reply.match_index, self.round)
         if reply.prev_index <= progress.match_index:
-            # The follower rejects an index that it has acknowledged. Usually the rejection is just
-            # an old message. If it answers a later round, the follower has lost entries.
+            # The follower rejects an index that it has already acknowledged. Usually the rejection
+            # is just a delayed message. But if it answers a heartbeat that was sent after the
+            # acknowledgement arrived, the follower has lost entries.
             if reply.round > progress.matched_round:
                 self._record_lost_entries(reply.sender, progress)
         elif progress.state is ProgressState.REPLICATE or (
@@ -611,10 +655,11 @@ class Leadership:
         return False
 
     def _record_lost_entries(self, member_id: MemberId, progress: Progress) -> None:
-        """Stop counting on a follower that has lost entries which it acknowledged.
+        """Mark a follower that has lost entries which it had acknowledged, and warn the operator.
 
-        A server that has lost entries may vote for a leader that lacks committed ones. The leader
-        does not repair it in this term: its match_index is kept, so it refuses every append.
+        Such a server is dangerous, because it may vote for a candidate that lacks committed
+        entries. The leader does not repair it in this term. Its match_index stays too high, so all
+        appends start beyond the end of its log, and it rejects them.
         """
         if not progress.has_lost_entries and (member := self.membership.get(member_id)) is not None:
             progress.has_lost_entries = True
@@ -667,11 +712,15 @@ class Leadership:
         return self.is_keeping_up(member_id) and not (progress.has_lost_entries or is_full)
 
     def is_keeping_up(self, member_id: MemberId) -> bool:
-        """Whether this follower has all that was committed one or two election timeouts ago."""
+        """Whether this follower has all that was committed one to two election timeouts ago.
+
+        A follower that needs a snapshot is not keeping up.
+        """
         progress = self.progress[member_id]
         receives_entries = progress.state is not ProgressState.SNAPSHOT
-        # A follower that needs compacted entries is in PROBE between two attempts to send it a
-        # snapshot, so check its index as well as its state.
+        # The state is not enough to tell whether the follower needs a snapshot, because it is PROBE
+        # between two attempts to send one. So also check that the follower has all compacted
+        # entries.
         needed_index = max(self._earlier_commits[0], self.log.first_index - 1)
         return receives_entries and progress.match_index >= needed_index
 
@@ -682,9 +731,9 @@ class Leadership:
         return [each for each in self.active_members if each != self._member_id and each in voters]
 
     def has_up_to_date_full_voter(self, changed: Membership) -> bool:
-        """Whether a voter of ``changed`` other than the witness has all committed entries.
+        """Whether the membership ``changed`` has a voter with the state and all committed entries.
 
-        The witness does not count, because it drops old entries and keeps no state.
+        A witness does not count, because it drops old entries and keeps no state.
         """
         return any(
             each == self._member_id or self.progress[each].match_index >= self.log.commit_index
@@ -692,11 +741,12 @@ class Leadership:
         )
 
     def pick_witness_successor(self, voters: Sequence[MemberId]) -> MemberId | None:
-        """Return the voter to which this witness should transfer its leadership now, or None.
+        """Return the voter that should take over now from this leader, a witness, or None.
 
-        The voter must have the whole log. The log need not be committed, because a commit may
-        depend on a voter that needs a snapshot, which a witness can't send. Repeated calls try the
-        voters in turn, since one of them may be unwilling to campaign.
+        A witness has no data to serve, so it hands over as soon as a voter has its whole log. It
+        does not wait for that log to commit, because the commit may need a voter that is waiting
+        for a snapshot, which a witness can't send. Repeated calls return the suitable voters in
+        turn, since one of them may refuse to campaign.
         """
         last_index, progress = self.log.last_index, self.progress
         able = [each for each in voters if progress[each].match_index == last_index]
@@ -720,14 +770,15 @@ class Leadership:
         return DiskSpace(DiskSpace.NONE - self.membership.majority_index(left))
 
     def voters_with_disk_space(self, own: DiskSpace) -> list[MemberId]:
-        """Return the voters that would accept more writes as leader, the most free space first.
+        """Return the voters that have more free disk space than this leader, the most space first.
 
-        ``own`` is this leader's disk space. The list is empty if the majority's disks are just as
-        full, because a transfer would not help then.
+        ``own`` is this leader's disk space. The list is empty if no majority of the voters has more
+        space, because another leader could then not accept more writes either.
         """
         if not self.term or own is DiskSpace.PLENTY or self._majority_disk_space(own) >= own:
             return []
-        # A follower that has acknowledged nothing yet may not have reported its disk space.
+        # Leave out followers that have acknowledged nothing yet, because their ``disk_space`` may
+        # still be the default instead of a reported value.
         known = (each for each in self.full_voters if self.progress[each].match_index)
         roomier = (each for each in known if self.progress[each].disk_space < own)
         return sorted(roomier, key=lambda each: self.progress[each].disk_space)

@@ -36,14 +36,16 @@ def next_learner_change(leadership: Leadership) -> Membership | None:
 
 
 def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
-    """Whether the learner has finished a catch-up round within an election timeout.
+    """Whether the learner is close enough to the leader to become a voter.
 
-    If it has finished the round but took longer, begin the next round.
+    A catch-up round ends when the learner has all entries that the log held when the round began.
+    The learner has caught up if a round took less than an election timeout. If the round took
+    longer, this function begins the next one.
     """
     if progress.match_index < progress.catch_up_index or not progress.match_index:
         return False
-    # The learner must also have answered recently. A dead voter would make majorities harder to
-    # get.
+    # The round must have begun within an election timeout, and the learner must have answered
+    # within that time too. Promoting a dead server would make a majority harder to reach.
     oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
     if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
         return True
@@ -56,8 +58,8 @@ def _reason_to_drop(leadership: Leadership, member: Member, progress: Progress) 
     """Why this learner should be dropped; "" if it still has time."""
     now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
-        # Most often its address was mistyped. Such a learner does no harm, but it keeps its name
-        # from being used again.
+        # Most often the learner's address was mistyped. An unreachable learner does no harm, but
+        # while it is a member, no other node can be added under its name.
         return (
             f"it could not be reached for too long. If {member.host} with peer port "
             f"{member.peer_port} is not its address, add it again"

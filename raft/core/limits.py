@@ -1,6 +1,8 @@
-"""The limits that depend on each other: those of one step of the event loop, and of one append.
+"""Size and time limits that depend on each other.
 
-Each group is derived from its first limit. A limit that only one module needs is defined there.
+One group bounds how long the event loop works on one thing, and the other bounds the size of one
+append. The limits of each group are derived from its first one. A limit that only one module needs
+is defined in that module.
 """
 
 from __future__ import annotations
@@ -9,18 +11,21 @@ from typing import Final
 
 # ---- One step of the event loop, during which it serves nobody else ------------------------------
 
-# One step of the event loop yields after this long, and waits at most this long for the state
-# machine's lock. If applying an entry takes longer, another thread takes over the loop.
+# The longest time that the event loop should spend on one piece of work (a *step*), or wait for the
+# state machine's lock. If applying an entry takes longer, another thread takes over the loop.
 STEP_S_MAX: Final = 0.05
-# A step that takes this long is logged. etcd uses the same threshold for a slow apply.
+# Work that holds the event loop for this long is logged. etcd uses the same threshold for a slow
+# apply.
 SLOW_STEP_S: Final = 2 * STEP_S_MAX
 
-# The total size of the short commands that one step receives from one client, or applies.
+# The most bytes of short commands that the event loop reads from one client, or applies, in one go.
 STEP_BYTES_MAX: Final = 64 * 1024
-# Commands share an entry up to this size, so that one step can apply it with the entries around it.
+# The application may pack several commands into one entry, up to this size. That is below
+# STEP_BYTES_MAX, so the event loop can apply the entry in one go with small entries around it.
 SHARED_ENTRY_BYTES_MAX: Final = STEP_BYTES_MAX * 3 // 4
-# The largest single request or entry that the event loop handles itself. An item of this size is
-# usually one long value or a chunk, and copying it takes less time than waking another thread.
+# The largest single request or entry that the event loop handles itself, instead of passing it to
+# another thread. An item of this size is usually one long value or a piece of one, and copying it
+# takes less time than waking a thread.
 STEP_ITEM_BYTES_MAX: Final = 8 * STEP_BYTES_MAX
 
 # ---- One append, behind which a heartbeat may have to wait ---------------------------------------
@@ -41,7 +46,8 @@ WINDOW_BYTES_MAX: Final = 2 * PIPELINED_BYTES_MAX
 # The total size of the application's messages queued for a slow peer. Further ones are dropped.
 APP_MESSAGES_BYTES_MAX: Final = 16 * APPEND_BYTES_MAX
 
-# A chunk must be small enough for the event loop to apply it itself.
+# A chunk of a long command must be small enough for the event loop to apply it itself.
 assert LOG_CHUNK_BYTES < STEP_ITEM_BYTES_MAX < CHUNK_THRESHOLD_BYTES
-# To keep entries for a lagging follower, the log on disk may grow to this many times its limit.
+# While the log keeps old entries for a lagging follower, it may grow on disk to this many times its
+# normal size limit.
 PINNED_FACTOR: Final = 4

@@ -27,9 +27,9 @@ from collections.abc import Sequence
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
 from raft.core.limits import WINDOW_BYTES_MAX
 
-# Unapplied entries may fill this many times the memory budget, which equals the limit on
-# uncommitted entries. More accumulate only if applying is very slow or has halted. They are then
-# evicted, because they would exhaust memory.
+# Entries that are not applied yet may stay in memory up to this many times the cache's normal size.
+# By default that equals the limit on uncommitted entries, so more accumulate only if applying is
+# very slow or has halted. They are then evicted too, and read from disk when needed.
 UNAPPLIED_FACTOR = 8
 
 
@@ -59,11 +59,11 @@ class RaftLog:
         self.commit_index = first_index - 1
         # Durable on this server's disk up to here; never above last_index.
         self.stable_index = last_index
-        # The last index that a Ready has carried to the disk. It lies between stable_index and
-        # last_index.
+        # The last index that has been handed to the driver for writing to disk. It lies between
+        # stable_index and last_index.
         self._submitted_index = last_index
-        # The first index and the term of each run of equal terms, by ascending index. The first run
-        # begins at the base, which is the index before first_index.
+        # The terms of all entries, run-length encoded: the entries from _run_starts[i] up to the
+        # next start have the term _run_terms[i]. The first run begins at first_index - 1.
         self._run_starts = [first_index - 1, *(start for start, _ in term_runs)]
         self._run_terms = [base_term, *(term for _, term in term_runs)]
         # Entries _window_first..last_index.
@@ -71,7 +71,7 @@ class RaftLog:
         self._window_first = last_index - len(tail) + 1
         self._window_bytes = sum(map(entry_bytes, tail))
         self._window_bytes_max = window_bytes_max
-        self._applied_index = 0  # as last passed to ``trim``
+        self._applied_index = 0  # the last applied index that ``trim`` was given
 
     @property
     def last_term(self) -> int:
@@ -194,27 +194,31 @@ class RaftLog:
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether there are entries that no Ready has carried yet."""
+        """Whether there are entries that have not been handed to the driver for writing yet."""
         return self._submitted_index < self.last_index
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """The entries to write next. Each is handed out once."""
+        """Return the entries to write to disk next. Each entry is returned only once."""
         entries = tuple(self._window[self._submitted_index + 1 - self._window_first :])
         self._submitted_index = self.last_index
         return entries
 
     def stable_to(self, last: Entry) -> None:
-        """Mark everything up to ``last`` as durable, unless it was truncated meanwhile."""
+        """Record that the entries up to ``last`` are on disk.
+
+        Do nothing if ``last`` was truncated from the log while it was being written.
+        """
         if self.matches(last.index, last.term):
             self.stable_index = max(self.stable_index, last.index)
             if self._window_bytes > UNAPPLIED_FACTOR * self._window_bytes_max:
                 self.trim(self._applied_index)
 
     def trim(self, applied_index: int) -> None:
-        """Evict durable, applied entries from memory if they take more than the budget.
+        """Evict old entries from memory if the cached entries exceed their size limit.
 
-        If they take far more, evict unapplied entries too. Eviction goes down to half the budget,
-        so that the list has to be shifted only rarely.
+        Only entries that are on disk are evicted, and normally only applied ones. Unapplied entries
+        go too if the cache exceeds UNAPPLIED_FACTOR times its limit. Eviction goes down to half the
+        limit, so that the list has to be shifted only rarely.
         """
         self._applied_index = applied_index
         if self._window_bytes <= self._window_bytes_max:
@@ -231,12 +235,12 @@ class RaftLog:
 
     @property
     def is_applying_behind(self) -> bool:
-        """Whether the entries in memory exceed their budget while committed ones are unapplied."""
+        """Whether committed entries wait to be applied while the entry cache is over its limit."""
         is_over = self._window_bytes > self._window_bytes_max
         return is_over and self._applied_index < self.commit_index
 
     def resize_window(self, bytes_max: int) -> None:
-        """Change the budget of the entries in memory."""
+        """Change the size limit for the entries that are cached in memory."""
         self._window_bytes_max = bytes_max
         self.trim(self._applied_index)
 

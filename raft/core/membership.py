@@ -56,8 +56,8 @@ class Membership:
     """An immutable set of members, with quorum arithmetic."""
 
     members: tuple[Member, ...] = ()
-    # The ids of the members that vote, and how many of them make a majority. Derived once, because
-    # every reply needs them.
+    # The ids of the members that vote, and how many of them make a majority. Both are computed once
+    # from ``members``, because the leader needs them for every reply from a follower.
     voters: tuple[MemberId, ...] = field(init=False, compare=False, repr=False)
     quorum: int = field(init=False, compare=False, repr=False)
     witness_id: MemberId | None = field(init=False, compare=False, repr=False)
@@ -87,10 +87,10 @@ class Membership:
         return next((m for m in self.members if m.member_id == member_id), None)
 
     def added_or_moved(self, former: Membership) -> list[Member]:
-        """The members that ``former`` lacks, or has at another peer address.
+        """Return the members that ``former`` lacks, or lists at another peer address.
 
-        A node may have discovered its peers at addresses that no membership lists. It keeps those
-        until the membership changes them.
+        The caller updates its links only to these members. It may have discovered a peer at an
+        address that no membership lists, and an unrelated change must not overwrite that address.
         """
         known = {(m.member_id, m.host, m.peer_port) for m in former.members}
         return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]
@@ -100,9 +100,10 @@ class Membership:
         return len(set(supporters).intersection(self.voters)) >= self.quorum
 
     def majority_index(self, match: Mapping[MemberId, int]) -> int:
-        """The highest value that a majority of the voters has reached; 0 if there is none.
+        """Return the highest value in ``match`` that a majority of the voters has reached.
 
-        Source: paper figure 2, "a majority of matchIndex[i] >= N".
+        A voter that is missing from ``match`` counts as 0. Source: paper figure 2, "a majority of
+        matchIndex[i] >= N".
         """
         reached = sorted([match.get(v, 0) for v in self.voters], reverse=True)
         return reached[self.quorum - 1] if reached else 0
@@ -157,7 +158,7 @@ class Membership:
 
     @classmethod
     def decode(cls, data: bytes) -> Membership:
-        """The inverse of ``encode``. Raises ValueError for bytes that are not a membership."""
+        """Parse the data of a MEMBERSHIP entry. Raises ValueError if it is malformed."""
         try:
             return cls(tuple(Member(**fields) for fields in parse_json(data)))
         except (TypeError, AttributeError, UnicodeDecodeError) as error:
@@ -165,7 +166,7 @@ class Membership:
 
 
 class Snapshot(NamedTuple):
-    """Snapshot metadata: the log position of a saved state, and the membership there."""
+    """Snapshot metadata: the last entry that a saved state includes, and the membership then."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which no one needs here
     term: int  # the term of the entry at ``index``
@@ -173,7 +174,7 @@ class Snapshot(NamedTuple):
     membership_index: int  # the index of the membership's entry; at most ``index``
 
 
-_NO_MEMBERSHIP = (0, Membership())  # before the first change
+_NO_MEMBERSHIP = (0, Membership())  # the (index, membership) before the first membership entry
 
 
 class MembershipLog:
@@ -186,7 +187,8 @@ class MembershipLog:
     def __init__(self, member_id: MemberId, changes: Iterable[tuple[int, Membership]]) -> None:
         self._member_id = member_id  # this server's id
         self._changes = sorted(dict(changes).items())
-        # The index of a committed membership that includes this server, or None if none is known.
+        # The index of a committed membership entry that lists this server, or None if none is
+        # known. It tells a server that was removed from one that is yet to be added.
         self.admitted_index: int | None = None
 
     @property
@@ -196,7 +198,7 @@ class MembershipLog:
 
     @property
     def latest_index(self) -> int:
-        """The index of the latest membership's entry; 0 if there is none."""
+        """The log index of the latest membership entry; 0 if there is none."""
         return self._changes[-1][0] if self._changes else 0
 
     def at(self, index: int) -> tuple[int, Membership]:
@@ -242,9 +244,10 @@ class MembershipLog:
         self._changes = [change for change in self._changes if change[0] >= base_index]
 
     def restore(self, snapshot: Snapshot, commit_index: int) -> None:
-        """Replace the memberships up to ``snapshot.index`` with the snapshot's.
+        """Replace the memberships up to ``snapshot.index`` with the snapshot's membership.
 
-        ``commit_index`` says how much of the replaced log was committed.
+        ``commit_index`` is how far the old log was committed. It is used to remember whether this
+        server has ever been a member, before the old memberships are forgotten.
         """
         self._record_own_join_index(commit_index)
         later = [change for change in self._changes if change[0] > snapshot.index]

@@ -40,7 +40,10 @@ class PeerVersion(NamedTuple):
 
     @property
     def is_protocol_1(self) -> bool:
-        """Whether it speaks only protocol 1: no app messages, ReadIndex or clock reports."""
+        """Whether the server speaks only the library's first protocol (version 0.1.0).
+
+        Such a server understands no ReadIndex requests, clock reports or application messages.
+        """
         return self.protocol == 1
 
     def supports(self, message: Message) -> bool:
@@ -48,16 +51,18 @@ class PeerVersion(NamedTuple):
         return self.protocol >= _SINCE_PROTOCOL[type(message)]
 
 
-# A peer that announces no version is assumed to run this one, the only release that does not.
+# Version 0.1.0 is the only release that does not announce its version. So a peer that announces
+# none is assumed to run it.
 FIRST_VERSION: Final = PeerVersion(1, "0.1.0", 1)
 DEFAULT_VERSION: Final = PeerVersion(1, VERSION)  # for applications whose commands never changed
 
 
 class AppendEntries(NamedTuple):
-    """Leader to follower: the entries after ``prev_index``; without entries a heartbeat.
+    """Leader to follower: the entries after ``prev_index``. Without entries it is a heartbeat.
 
-    ``round`` is the number of the leader's heartbeat round (``raft/core/leadership.py``), which the
-    reply repeats. An append with round 0 and no entries is answered only if it is rejected.
+    The leader numbers its rounds of heartbeats, and the reply repeats ``round``. So the leader
+    knows which heartbeat a majority has answered, which reads rely on. An append with round 0 and
+    no entries only carries the commit index, and is answered only if it is rejected.
     """
 
     sender: MemberId
@@ -74,7 +79,8 @@ class DiskSpace(IntEnum):
     """How much free disk space a server has. The number is the byte on the wire."""
 
     PLENTY = 0
-    LOW = 1  # only enough for writes that free space or were already accepted
+    # Almost full. There is room only for writes that free space, and for those already accepted.
+    LOW = 1
     NONE = 2
 
 
@@ -127,7 +133,8 @@ class VoteReply(NamedTuple):
 class SnapshotChunk(NamedTuple):
     """Leader to follower: the bytes of a snapshot from ``offset`` on (paper figure 13).
 
-    The core only takes it as a sign of life. The driver handles the bytes.
+    The Raft core treats this message like a heartbeat. ``raft/driver/snapshots.py`` stores the
+    bytes.
     """
 
     sender: MemberId
@@ -167,10 +174,11 @@ class TimeoutNow(NamedTuple):
 
 
 class HashReport(NamedTuple):
-    """A request for the state hash at ``applied_index``, a reply to it, or the verdict.
+    """A message of the check that compares the nodes' state hashes. It is not part of Raft.
 
-    Not part of Raft. The driver uses it to compare the state machines while they run
-    (``raft/apply/hash_check.py``).
+    The leader sends it to request a node's hash at ``applied_index``, and the node sends it back
+    with that hash. If the hashes differ, the leader sends it once more, with ``is_verdict`` set and
+    the majority's hash. See ``raft/apply/hash_check.py``.
     """
 
     sender: MemberId
@@ -178,7 +186,8 @@ class HashReport(NamedTuple):
     term: int
     applied_index: int
     state_hash: int
-    # True if a majority has this hash at that index. A node whose hash differs must stop serving.
+    # True if the leader announces that ``state_hash`` is the majority's hash. A node whose own hash
+    # at that index differs must stop serving.
     is_verdict: bool
 
 
@@ -192,7 +201,10 @@ class ReadIndexRequest(NamedTuple):
     to: MemberId
     term: int
     number: int  # identifies the request; the reply repeats it
-    needs_timestamp: bool  # the leader must log a timestamp first
+    # If True, the leader first appends an entry with the current time. A follower asks for that
+    # before it reports data as expired, so that no later leader with a slower clock can revive the
+    # data.
+    needs_timestamp: bool
 
 
 class ReadIndexReply(NamedTuple):
@@ -209,8 +221,9 @@ class ReadIndexReply(NamedTuple):
 class Proposal(NamedTuple):
     """Follower to leader: forwarded commands to append to the log.
 
-    A follower numbers its proposals within a stream. Number 0 has no commands: it opens the stream
-    and asks for a ProposalReply. The core does not handle this message. See
+    The follower numbers its proposals, and the leader accepts each ``number`` once, in order. If
+    one may have been lost, the follower raises ``stream`` and sends number 0, without commands. The
+    leader then ignores older streams, and replies with the last number that it accepted. See
     ``raft/requests/forwarding.py``.
     """
 
@@ -220,16 +233,21 @@ class Proposal(NamedTuple):
     boot: int  # a random number that identifies the sender's process
     stream: int
     number: int
-    commands: tuple[bytes, ...]  # some may be of the type ``EntryChunk``
-    # The oldest log index at which one of these commands was checked by its caller. See
-    # ``RaftNode.reject_older_than``.
+    # each becomes one entry; pieces of long commands are ``EntryChunk``
+    commands: tuple[bytes, ...]
+    # The caller may have checked each command against the state, for example for permissions. This
+    # is the lowest applied index at which such a check was made. The leader rejects the proposal if
+    # that is too old: see ``RaftNode.reject_older_than``.
     admitted_index: int = 0
 
 
 class RejectReason(IntEnum):
-    """Why a leader rejected the next proposal. The number is the byte on the wire."""
+    """Why the leader rejected the proposal after ``ProposalReply.last_accepted``.
 
-    NONE = 0  # the next proposal was not rejected; it has not arrived
+    The number is the byte on the wire.
+    """
+
+    NONE = 0  # nothing was rejected: the leader has not received a further proposal
     NOT_NOW = 1
     NO_SPACE = 2
 
@@ -242,7 +260,7 @@ class ProposalReply(NamedTuple):
     term: int
     boot: int
     stream: int
-    last_accepted: int  # a proposal's number
+    last_accepted: int  # the ``number`` of the last proposal that the leader has accepted
     reject_reason: RejectReason
 
 
@@ -256,7 +274,8 @@ class CommitSubscription(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    # True asks for the same for all followers, because a client waits for more than a majority.
+    # If True, the leader sends without delay to all followers, not only to the sender. That is for
+    # a client that waits until more than a majority has its write.
     is_for_all: bool = False
 
 
@@ -285,22 +304,24 @@ class Ping(NamedTuple):
     sent_ms: int  # when the ping was sent, by its sender's clock; the answer repeats it
     commit_index: int = 0
     unreachable_bits: int = 0  # bit n: the sender can't reach voter n of its membership
-    # Nonzero while the sender transfers its leadership on its own initiative. No server may start
-    # another such transfer for this many seconds.
+    # Nonzero while the sender, a leader, hands over the leadership on its own initiative, for
+    # example because it is slow. No server may start another transfer of that kind for this many
+    # seconds.
     transfer_pause_s: int = 0
     is_answer: bool = False
     is_leader: bool = False
-    # the sender has had requests lately, so the receiver should ping too
+    # The sender has had client requests lately, so the receiver should send pings too.
     has_requests: bool = False
-    is_in_long_work: bool = False  # the sender may be silent for seconds
+    # The sender is doing work that may hold the GIL, so it may not answer for seconds.
+    is_in_long_work: bool = False
     is_busy: bool = False
     has_bad_disk: bool = False
     suspects_leader: bool = False  # this term's leader does not answer the sender's pings
     finds_leader_slow: bool = False
     reaches_all: bool = False  # all other voters have answered the sender promptly for some seconds
     padding: bytes = b""  # zeros
-    # The sender has just heard from a leader that hears a majority (see ``Contact``). Versions
-    # before 0.10.0 never set this.
+    # True if the leader has just answered the sender's ping and is itself in contact with a
+    # majority (see ``Contact``). Versions before 0.10.0 never set this.
     hears_leader: bool = False
 
 
@@ -334,9 +355,10 @@ class LegacyChunk(NamedTuple):
 class LegacyChunkReply(NamedTuple):
     """Follower to leader: how many contiguous bytes of a large entry's data have arrived.
 
-    A count of 0 asks the leader to start over. With NO_PAYLOAD as the digest, the message is only a
-    keepalive. A follower sends one while a long message is still arriving, because it can't reply
-    to that message yet.
+    It answers a ``LegacyChunk`` from an older leader. A count of 0 asks that leader to start over.
+
+    With NO_PAYLOAD as the digest, the message is only a keepalive. A follower sends that to its
+    leader while any long message is still arriving, because it can't reply to that message yet.
     """
 
     sender: MemberId
@@ -344,11 +366,17 @@ class LegacyChunkReply(NamedTuple):
     term: int
     digest: bytes
     received_bytes: int
-    kept_bytes: int  # how many of the received bytes count as being on the follower's disk
+    # How many of the received bytes the leader may count as stored. This version sends
+    # received_bytes.
+    kept_bytes: int
 
 
 class AppendReference(NamedTuple):
-    """An AppendEntries with one command, whose data the follower already holds under ``digest``."""
+    """Leader to follower: an AppendEntries for one large entry, without the entry's data.
+
+    Only older leaders send it. They have sent the data before, as ``LegacyChunk`` messages with the
+    same ``digest``.
+    """
 
     sender: MemberId
     to: MemberId
@@ -366,7 +394,7 @@ class AppendReference(NamedTuple):
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
 
     def without_entry(self) -> AppendEntries:
-        """Return a plain heartbeat to use instead, for a follower that lacks the entry's data."""
+        """Return a heartbeat to process instead of this message, if the entry's data is gone."""
         return AppendEntries(self.sender, self.to, self.term, 0, 0, (), 0, self.round)
 
 
@@ -409,7 +437,8 @@ Message = (
     | CommitSubscription
 )
 
-# Message types by the protocol that added them. A type that is not here can't be sent.
+# The message types, by the protocol number that introduced them. A peer is sent only the types of
+# its own protocol or an earlier one. A type that is not listed here can't be sent.
 MESSAGES_BY_PROTOCOL: Final[Mapping[int, Sequence[type[Message]]]] = {
     1: (
         *(AppendEntries, AppendReply, VoteRequest, VoteReply, TimeoutNow),

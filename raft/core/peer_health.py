@@ -26,49 +26,68 @@ LATE_FACTOR: Final = 3
 # The baseline round trip is the minimum over this many pings, which is ten minutes' worth. A delay
 # that lasts longer becomes the new normal.
 BASELINE_SAMPLES: Final = 6000
-PROMPT_MS: Final = 500  # a link counts as working only while its answers are this fast
-STALL_MS: Final = 500  # a longer gap between ticks, or between awaited answers, is a stall
+PROMPT_MS: Final = 500  # a peer counts as well connected only while it answers within this time
+# A server counts as having stalled (paused, as by SIGSTOP) if this much time passes between two of
+# its ticks, or while we wait for its next answer.
+STALL_MS: Final = 500
 STALL_TICKS: Final = 50  # STALL_MS in ticks, for comparing with a peer's silence
-RECOVERY_MS: Final = 500  # after a stall, a server needs this long to read its backlog
-HANG_MS: Final = 1000  # a longer stall is a failure
-HANG_TICKS: Final = 100  # HANG_MS in ticks, for comparing with a peer's silence
+# After a stall, a server needs this long to read the messages that have piled up. Round trips in
+# that time do not show the link's speed.
+RECOVERY_MS: Final = 500
+HANG_MS: Final = 1000  # a longer stall counts as a hang: a failure, and not an ordinary delay
+HANG_TICKS: Final = 100  # the same limit as HANG_MS, in ticks
 SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
-NOISE_SAMPLES_MIN: Final = 10  # the noise counts as unknown until there are this many samples
-# The noise is multiplied by this with each sample, so it halves in two minutes of pings.
+# ``noise_ms``, the longest recent round trip, counts as unknown until this many have been measured.
+NOISE_SAMPLES_MIN: Final = 10
+# The remembered longest round trip (``noise_ms``) is multiplied by this with each answer, so it
+# halves in two minutes of pings.
 NOISE_DECAY: Final = 0.5 ** (1 / 1200)
-HEALED_MS: Final = 1000  # a link whose answers were all quick for this long is no longer slow
-REPORT_MS_MAX: Final = 1000  # an older report is stale
+# Once a peer's answers have all been quick for this long, its earlier slow answers no longer raise
+# ``distance_ms``.
+HEALED_MS: Final = 1000
+REPORT_MS_MAX: Final = 1000  # what a peer's ping says about it is trusted for this long
 
 
 class PeerHealth:
     """The measurements of one peer."""
 
     def __init__(self) -> None:
-        # For how long a ping has been unanswered. Part of a long message counts as an answer.
+        # For how long our ping to the peer has been unanswered. Receiving part of a long message
+        # from the peer resets this too.
         self.silent_ticks = 0
-        # Like silent_ticks, but for ``raft/core/contact.py``. It is also reset by append replies,
-        # and stands still while this server's event loop is late.
+        # For how long our ping has been unanswered, as counted for deciding whether this server is
+        # cut off (``raft/core/contact.py``). Unlike silent_ticks, it is also reset by the peer's
+        # replies to appends, and it stands still while our own event loop is behind.
         self.unheard_ticks = 0
         self.is_awaited = False  # a ping was sent after the last answer
         self.report: Ping | None = None  # the peer's last ping or answer
         self._reported_ms = -math.inf
-        self._round_trips: deque[tuple[int, int]] = deque()  # arrival and duration, oldest first
-        self._link_trips: deque[tuple[int, int]] = deque()  # the round trips that span no stall
-        self._recovered_ms = -math.inf  # when the peer had recovered from its last stall
-        self._excused_until_ms = -math.inf  # pings sent earlier don't measure the link
+        # The recent round trips, oldest first, each as (arrival time, duration) in milliseconds.
+        self._round_trips: deque[tuple[int, int]] = deque()
+        # The round trips during which neither server stalled. Only these show the link's speed.
+        self._link_trips: deque[tuple[int, int]] = deque()
+        # When the peer will have worked off the messages that piled up during its last stall.
+        self._recovered_ms = -math.inf
+        # Pings sent before this time were delayed by a stall of the peer, so they are left out of
+        # _link_trips.
+        self._excused_until_ms = -math.inf
         self._answered_ms = -math.inf
-        self._prompt_since_ms = math.inf  # every answer since then was prompt
-        # The shortest round trips of the previous and the present BASELINE_SAMPLES.
+        # Since this time, every answer of the peer has come within PROMPT_MS.
+        self._prompt_since_ms = math.inf
+        # Round trips are counted in periods of BASELINE_SAMPLES. These are the shortest round trip
+        # of the previous period and of the current one.
         self._shortest_ms = [math.inf, math.inf]
         self._samples_count = 0
-        self._noise_ms = 0.0  # the longest recent round trip; it decays with each sample
+        # The longest recent round trip. It shrinks a little with each answer, so an old peak fades.
+        self._noise_ms = 0.0
         self._hang_ended_ms = -math.inf
-        self.sick_ms = -math.inf  # when the peer was last slow, or had a bad disk
+        self.sick_ms = -math.inf  # when the peer was last seen to be slow or to have a bad disk
 
     def on_report(self, ping: Ping, now_ms: int, awake_since_ms: float = -math.inf) -> None:
-        """Record a ping or an answer from this peer.
+        """Record a ping from this peer, or its answer to ours, and measure the answer's round trip.
 
-        ``awake_since_ms`` is the time at which this server's own last stall ended.
+        ``awake_since_ms`` is when this server itself last resumed after a pause. A round trip that
+        spans such a pause says nothing about the link.
         """
         self.report, self._reported_ms = ping, now_ms
         if ping.has_bad_disk:
@@ -76,8 +95,9 @@ class PeerHealth:
         if not ping.is_answer:
             return
         took_ms = max(0, now_ms - ping.sent_ms)
-        # A long silence also shows a stall. The round trip alone would miss it after a reconnect,
-        # because the first answer then belongs to a new ping.
+        # The peer has stalled if this answer took long, or if the peer was silent for long before
+        # it. The second test is needed after a reconnect: the old ping is lost, and the new ping is
+        # answered quickly.
         ends_stall = (
             min(took_ms, now_ms - self._answered_ms) > STALL_MS or self.silent_ticks > STALL_TICKS
         )
@@ -86,8 +106,9 @@ class PeerHealth:
         if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
             self._prompt_since_ms = now_ms
         if ends_stall:
-            # Round trips around an isolated stall are left out of the link's statistics. Stalls
-            # that follow each other directly are typical of a congested link, so those are counted.
+            # After a single stall, leave the round trips out of the link's statistics until the
+            # peer has recovered. But if this ping was sent before the peer had recovered from the
+            # previous stall, count them, because stalls in a row are typical of a congested link.
             if ping.sent_ms >= self._recovered_ms:
                 self._excused_until_ms = now_ms + RECOVERY_MS
             self._recovered_ms = now_ms + RECOVERY_MS
@@ -102,14 +123,17 @@ class PeerHealth:
         self._shortest_ms[1] = min(self._shortest_ms[1], took_ms)
 
     def _record_noise(self, sent_ms: int, now_ms: int, awake_since_ms: float) -> None:
-        """Count a round trip as noise, unless a hang or this server's own stall explains it."""
+        """Update the longest recent round trip (``noise_ms``) with an answer that has just arrived.
+
+        The answer is left out if it was delayed by a hang of the peer or by a pause of this server.
+        """
         if now_ms - sent_ms > HANG_MS or self.silent_ticks > HANG_TICKS:
             self._hang_ended_ms = now_ms
         elif sent_ms >= max(self._hang_ended_ms, awake_since_ms) + RECOVERY_MS:
             self._noise_ms = max(self._noise_ms * NOISE_DECAY, now_ms - sent_ms)
 
     def expire(self, now_ms: int) -> None:
-        """Drop the round trips that have left the window."""
+        """Forget the round trips that are older than WINDOW_MS."""
         for trips in (self._round_trips, self._link_trips):
             while trips and trips[0][0] <= now_ms - WINDOW_MS:
                 trips.popleft()
@@ -119,7 +143,7 @@ class PeerHealth:
         return self.report if now_ms - self._reported_ms <= age_ms_max else None
 
     def has_answered(self, within_ms: int, now_ms: int) -> bool:
-        """Whether its last answer has arrived within this time."""
+        """Whether the peer has answered a ping within the last ``within_ms``."""
         return now_ms - self._answered_ms <= within_ms
 
     def is_prompt_for(self, duration_ms: int, now_ms: int) -> bool:
@@ -129,7 +153,10 @@ class PeerHealth:
 
     @property
     def noise_ms(self) -> float:
-        """The longest recent delay of a peer that had not failed. Infinite until it is known."""
+        """The peer's longest recent round trip, not counting hangs. Old peaks fade within minutes.
+
+        It is infinite until enough round trips have been measured.
+        """
         return self._noise_ms if self._samples_count >= NOISE_SAMPLES_MIN else math.inf
 
     @property
@@ -143,15 +170,16 @@ class PeerHealth:
 
     @property
     def median_ms(self) -> int | None:
-        """The median round trip in the window; None if there is none."""
+        """The median round trip of the last ten seconds; None if there is none."""
         durations = sorted(took_ms for _, took_ms in self._link_trips)
         return durations[len(durations) // 2] if durations else None
 
     @property
     def distance_ms(self) -> int:
-        """The typical round trip: the median, capped by the longest one of the last second.
+        """The typical round trip to the peer.
 
-        The cap lets the value drop quickly when a slow link has recovered.
+        It is the median of the last ten seconds, but no more than the longest round trip of the
+        last second. So the value drops quickly when a slow link has recovered.
         """
         since_ms = self._answered_ms - HEALED_MS
         latest_ms = max((took_ms for at, took_ms in self._round_trips if at >= since_ms), default=0)
@@ -159,24 +187,28 @@ class PeerHealth:
 
     @property
     def shortest_ms(self) -> int:
-        """The shortest round trip in the window."""
+        """The shortest round trip of the last ten seconds."""
         return min((took_ms for _, took_ms in self._link_trips), default=0)
 
     @property
     def longest_ms(self) -> int:
-        """The longest round trip in the window."""
+        """The longest round trip of the last ten seconds."""
         return max((took_ms for _, took_ms in self._round_trips), default=0)
 
     def longest_since_ms(self, since_ms: float) -> float:
-        """Return the longest recent round trip, without hangs that began before ``since_ms``."""
+        """Return the longest round trip of the last ten seconds, leaving out old hangs.
+
+        A round trip that began before ``since_ms`` counts only up to the peer's longest ordinary
+        delay, because it may have been a hang.
+        """
         later = (took_ms for at, took_ms in self._round_trips if at - took_ms >= since_ms)
         return max(min(self.longest_ms, self._noise_ms), *later, 0)
 
     def late_seconds(self, usual_ms: int, now_ms: int) -> set[int]:
-        """The seconds, counted back from now, in which a late answer arrived.
+        """Return how many seconds ago each late answer arrived, as a set of whole seconds.
 
-        Answers are grouped by their arrival, so one stall counts as one late second, however many
-        pings it has held up.
+        An answer is late if it took much longer than ``usual_ms``. Answers are grouped by when they
+        arrived, so one stall counts as one late second, however many pings it has held up.
         """
         limit_ms = LATE_MS + LATE_FACTOR * max(usual_ms, self.baseline_ms)
         return {(now_ms - at) // 1000 for at, took_ms in self._round_trips if took_ms > limit_ms}

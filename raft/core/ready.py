@@ -17,26 +17,28 @@ class RaftConfig:
     """The core's configuration. Times are in ticks, sizes in bytes."""
 
     heartbeat_ticks: int
-    # Each election timeout is random between these two (paper 5.2).
+    # Each election timeout is chosen at random between this minimum and maximum (paper 5.2).
     election_ticks_min: int
     election_ticks_max: int
     # If the leader's process is known to be dead, the other servers campaign one after another,
-    # this far apart. raft/core/election_timer.py explains this field and the next two.
+    # this many ticks apart. raft/core/election_timer.py explains this field and the next two.
     dead_leader_ticks: int = 10
-    # A server that has just started repeats its pre-vote after pauses of one to two times this.
+    # A server that has just started repeats a pre-vote to find out whether anybody leads. Each
+    # pause between two of them is random, from this many ticks to twice as many.
     startup_prevote_ticks: int = 10
-    # At startup and after a leader's death, a server waits this long for the outcome of a vote
-    # before it campaigns again.
+    # How long an election is given to finish before a server campaigns again. This applies at
+    # startup and after a leader's death, when servers do not wait for the election timeout.
     vote_ticks: int = 50
-    # With early_failover, a follower suspects a leader that has not answered for suspicion_ticks,
-    # or sooner if the leader usually answers promptly. See raft/core/failure_detector.py and
-    # raft/core/transfer_policy.py.
+    # If True, servers use pings to replace a silent or slow leader before the election timeout. See
+    # raft/core/failure_detector.py and raft/core/transfer_policy.py.
     early_failover: bool = True
+    # A follower suspects a nearby leader that has not answered a ping for this long, or sooner if
+    # the leader usually answers promptly.
     suspicion_ticks: int = 100
     preferred_leader: str = ""  # a node id
     tick_ms: int = 10
-    # The time limit of a leadership transfer that the leader starts on its own. Writes wait
-    # meanwhile.
+    # The time limit for a leadership transfer that the leader starts by itself, for example because
+    # it is slow. It is short, because writes wait during a transfer.
     own_transfer_ticks: int = 100
     # A follower counts as stalled once it has failed to keep up with a live leader for this long.
     stalled_log_ticks: int = 200
@@ -44,12 +46,13 @@ class RaftConfig:
     append_bytes_max: int = APPEND_BYTES_MAX
     chunk_threshold_bytes: int = CHUNK_THRESHOLD_BYTES
     chunk_bytes: int = LOG_CHUNK_BYTES
-    # The leader drops the chunks of a write that has made no progress for this long.
+    # A long command is logged in chunks. If no further chunk of it is applied for this long, the
+    # leader has the chunks discarded.
     stalled_ticks_max: int = 3000
     # New proposals are refused while this many bytes are uncommitted, so that memory stays bounded.
     uncommitted_bytes_max: int = 128 * 1024 * 1024
-    # A learner is dropped if it is silent for learner_ticks_max, or has not caught up within
-    # catch_up_ticks_max. Permanent learners are never dropped.
+    # A learner is removed from the cluster if it is silent for learner_ticks_max, or has not caught
+    # up within catch_up_ticks_max. That does not apply to a member that is meant to stay a learner.
     learner_ticks_max: int = 6000
     catch_up_ticks_max: int = 60_000
     # The shortest silence after which a leader is suspected. It overrides ``suspicion_ticks``.
@@ -84,7 +87,7 @@ class Ready(NamedTuple):
 
     @property
     def needs_disk(self) -> bool:
-        """Whether there is anything to write. Otherwise the messages may be sent at once."""
+        """Whether anything has to be written to disk. If not, ``messages`` may be sent at once."""
         return bool(self.entries) or self.hard_state is not None or self.log_base is not None
 
 

@@ -31,11 +31,16 @@ from raft.core.membership import MemberId
 from raft.core.messages import AppendEntries
 from raft.core.ready import DiskReadNeeded, SnapshotDue
 
-# An answer or a commit is late after this long. New entries are then pipelined, and go to spares too.
+# A follower's answer or a commit counts as late after this long. If an answer is late, the leader
+# sends that follower more entries without waiting for it. If a commit is late, the leader stops
+# holding entries back from any follower.
 LATE_S: Final = 0.003
-DELAY_S: Final = 0.01  # a follower applies an entry at most 2 * DELAY_S after its commit
-# A commit is not late until it has taken this many times the leader's working time for the previous
-# commit. The result is kept between LATE_S and DELAY_S.
+# How long entries or a commit index may be held back from a follower. The follower then applies an
+# entry at most 2 * DELAY_S after its commit.
+DELAY_S: Final = 0.01
+# A leader that is short of CPU time allows commits to take longer before they count as late. The
+# limit is this many times the time that it spent working between the last two commits, but at least
+# LATE_S and at most DELAY_S.
 WORK_FACTOR: Final = 4
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
@@ -57,11 +62,11 @@ class ReplicationPolicy:
         self._log = log
         # The commit index, and when it was last seen to move.
         self._commit_index, self._committed_s = 0, 0.0
-        # The time from which the pending commit counts as late. Infinite if everything is
-        # committed.
+        # The time from which the next commit counts as late if it has not happened. It is infinite
+        # while all entries are committed.
         self._commit_late_s = math.inf
         self._was_commit_late = False
-        self._busy_s = 0.0  # the leader's total working time at the last commit
+        self._busy_s = 0.0  # the leader's total time spent working, as of the last commit
         self._commit_s_max = LATE_S  # a commit that takes longer is late
 
     def due_appends(
@@ -88,15 +93,17 @@ class ReplicationPolicy:
             pipeline_due_s = progress.sent_s + LATE_S
             if progress.sent_commit < progress.awaited_index or leadership.transferee:
                 if progress.next_index <= log.commit_index:
-                    # These entries are committed, so the follower can apply them before its disk
-                    # has them. Send them at once.
+                    # A client of the follower is waiting, and entries that the follower lacks are
+                    # already committed. Send them even if earlier appends are unanswered, because
+                    # the follower can apply them before its disk has them.
                     pipeline_due_s = now_s
             else:
                 commit_due_s = self._committed_s + DELAY_S
                 if progress.state is ProgressState.REPLICATE:
                     delay_end_s = min(commit_late_s, progress.delay_end_s)
             if progress.inflight and link.has_backlog:
-                pipeline_due_s = math.inf  # more entries would only delay heartbeats and pings
+                # The follower's socket is full. More entries would only delay heartbeats and pings.
+                pipeline_due_s = math.inf
             is_delaying = now_s < delay_end_s
             due = leadership.next_append_for_follower(
                 member_id,
@@ -117,7 +124,10 @@ class ReplicationPolicy:
         return due_by_follower, next_s
 
     def _track_commit(self, now_s: float, busy_s: float) -> float:
-        """Note the progress of the commit index. Returns the time from which it counts as late."""
+        """Note whether the commit index has moved, and return when the next commit will be late.
+
+        If the previous commit was late, the next one counts as late from the start.
+        """
         log = self._log
         if log.commit_index != self._commit_index:
             self._was_commit_late = now_s >= self._commit_late_s
@@ -133,7 +143,8 @@ class ReplicationPolicy:
         if not (isinstance(due, AppendEntries) and due.entries):
             return
         progress.sent_s = now_s
-        # A follower that catches up does not wait between two appends.
+        # If the follower still lacks entries after this append, it is catching up. Then its next
+        # append must not be delayed.
         if due.entries[-1].index < self._log.last_index:
             progress.delay_end_s = now_s
         elif not is_delaying:

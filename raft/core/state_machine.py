@@ -20,7 +20,7 @@ from raft.core.entries import Entry
 from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Snapshot
 
-# Time budget for one call of ``apply``: the calling thread may be the event loop.
+# One call of ``apply`` should return within this time, because it may be blocking the event loop.
 APPLY_S_MAX: Final = STEP_S_MAX
 
 
@@ -84,10 +84,10 @@ class StateMachine(Protocol):
 
     @property
     def wants_save_retry(self) -> bool:
-        """Whether a save that has failed should be repeated now, because it may succeed this time.
+        """Whether a failed save should be tried again now, because it may succeed this time.
 
         After a failed save, Raft reads this property instead of ``wants_save``, at least twice a
-        second. If it stays False, Raft still retries within a minute.
+        second. If the property stays False, Raft still retries within a minute.
         """
         return False
 
@@ -107,9 +107,10 @@ class StateMachine(Protocol):
         return 0
 
     def stamp(self, now_ms: int) -> bytes | None:
-        """A command that only carries a timestamp; None if the state machine needs no time.
+        """Return a command that does nothing but put the time ``now_ms`` into the log.
 
-        Called with the node's lock held.
+        Raft appends it before a follower reports data as expired. Return None if the state machine
+        does not use time. Called with the node's lock held.
         """
         return None
 
@@ -118,22 +119,27 @@ class StateMachine(Protocol):
         return command
 
     def may_refuse_others(self, command: bytes) -> bool:
-        """Whether ``command`` may cause later commands to be refused.
+        """Whether applying ``command`` may make the state machine refuse later commands.
 
-        If so, the results of ``ack_before_apply`` writes are no longer known in advance: see
-        ``RaftNode.propose_later``.
+        With asynchronous replication, a write may be acknowledged before it is applied
+        (``ack_before_apply`` in ``RaftNode.propose_later``). Raft stops doing that while such a
+        command waits to be applied, because the write might still be refused.
         """
         return False
 
     @property
     def refuses(self) -> bool:
-        """Whether an applied command has put the machine in a state that refuses other commands."""
+        """Whether the present state makes ``apply`` refuse commands that it would normally execute.
+
+        This is the default answer of ``may_refuse``.
+        """
         return False
 
     def may_refuse(self, command: bytes) -> bool:
-        """Whether ``command`` may be refused if it is applied to the present state.
+        """Whether ``apply`` might refuse ``command`` in the present state.
 
-        Called with the node's lock held, for ``ack_before_apply`` writes.
+        If so, Raft does not acknowledge the command before it is applied, even with
+        ``ack_before_apply``. Called with the node's lock held.
         """
         return self.refuses
 
@@ -147,24 +153,28 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The lowest application level that can read the whole state.
+        """The lowest level that a version of the application must have to read the whole state.
 
-        See ``raft.core.messages.PeerVersion``.
+        A level is a number that grows with each version that knows more commands: see
+        ``raft.core.messages.PeerVersion``.
         """
         return 1
 
     @property
     def protocol(self) -> int:
-        """The protocol number that all members support, according to the applied entries.
+        """The newest protocol of this library that all members support, by the applied log.
 
-        See ``raft/core/version.py``. From protocol 7 on, long commands are logged in chunks, and
-        the machine must save ``parts`` with its state.
+        See ``raft/core/version.py``. From protocol 7 on, long commands are logged in chunks. The
+        state machine must then save the buffered chunks (``parts``) with its state.
         """
         return 1
 
     @property
     def parts(self) -> ChunkAssembler:
-        """The chunks of incomplete long commands. Raft updates them; the machine persists them."""
+        """The buffered chunks of long commands that are not complete yet.
+
+        Raft adds and removes the chunks. The state machine must save and load them with its state.
+        """
         return ChunkAssembler()
 
     def require_program(self) -> None:
@@ -173,21 +183,25 @@ class StateMachine(Protocol):
 
     @property
     def refused_when_short(self) -> str:
-        """A phrase for messages that names the writes refused while a disk is almost full."""
+        """Which writes are refused while a disk is almost full, such as "all but deletions".
+
+        The phrase is used in messages. It is "" if the application refuses none.
+        """
         return ""
 
     def is_urgent(self, command: bytes) -> bool:
-        """Whether ``command`` is appended even when all others are refused for lack of disk space.
+        """Whether ``command`` is appended even while a full disk blocks all other commands.
 
         Such commands must be small and rare. Called with the node's lock held.
         """
         return False
 
     def bytes_free(self) -> int:
-        """Return how many bytes the state may still grow, if it has a limit besides the disk.
+        """Return by how many bytes the state may still grow.
 
-        For example, its file may have a maximum size, and applied changes need space once they are
-        saved.
+        Override this if the free space on the log's disk is not the only limit. For example, the
+        state's file may have a maximum size, or changes that are not saved yet may need some of the
+        free space.
         """
         return sys.maxsize
 
@@ -221,7 +235,10 @@ class SnapshotWriter(Protocol):
         """Append the next bytes. Raises OSError."""
 
     def finish(self) -> Snapshot:
-        """Verify the complete snapshot, and return its position. Raises OSError or StateError."""
+        """Verify the complete snapshot, and return its last index, term and membership.
+
+        Raises OSError or StateError.
+        """
 
     def install(self) -> None:
         """Replace the present state, in memory and durably on disk.

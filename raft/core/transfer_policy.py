@@ -26,9 +26,11 @@ from raft.core.messages import Ping
 PAUSE_S_MIN: Final = 60
 PAUSE_S_MAX: Final = 3600
 SICK_MS: Final = 600_000  # a voter is not chosen for this long after it was slow or had a bad disk
-# The pause returns to its minimum if no further transfer is needed for this long after it ends.
+# The pause between leadership transfers doubles each time. It returns to PAUSE_S_MIN if no transfer
+# was needed for this long after the last pause ended.
 HELPED_MS: Final = 600_000
-# Reports that the leader is slow are ignored for this long after it was busy.
+# For this long after the leader was under high load, it ignores its followers' reports that it is
+# slow. Another leader would be just as slow under that load.
 BUSY_MS: Final = 5000
 PREFERRED_MS: Final = 60_000  # the preferred leader must have kept up for this long
 
@@ -38,30 +40,33 @@ class Transfer(NamedTuple):
 
     target: MemberId
     reason: str
-    is_leader_sick: bool  # if True, the leader steps down even if the transfer fails
+    # True if a majority finds the leader slow. It then steps down even if the transfer fails.
+    is_leader_sick: bool
 
 
 class TransferPolicy:
-    """One server's state for deciding on leadership transfers.
+    """Decides when this server, as leader, should hand over the leadership on its own initiative.
 
-    Followers keep this state too, so that the next leader also observes the pause after a transfer.
+    After such a transfer, no other may start for a while. Followers track that pause too, so that
+    the next leader observes it.
     """
 
     def __init__(self, detector: FailureDetector) -> None:
         self._detector = detector
         self._pause_s = 0
         self._paused_until_ms = -math.inf
-        self._busy_ms = -math.inf  # when this server was last busy
-        # The term and the time since which the preferred leader has been fit and up to date.
+        self._busy_ms = -math.inf  # when this server was last under high load
+        # (term, time): since when the preferred leader has been able to take over, and in which
+        # term.
         self._preferred_since: tuple[int, int] | None = None
 
     def on_ping(self, ping: Ping) -> None:
-        """Adopt the pause that a transferring leader announces."""
+        """If the ping announces a leadership transfer, start no other for the time it names."""
         if ping.transfer_pause_s:
             self._pause_for(min(ping.transfer_pause_s, PAUSE_S_MAX))
 
     def on_transfer(self) -> int:
-        """Begin the pause after a transfer, and return its seconds."""
+        """Record that a transfer starts now. Return for how many seconds no other may start."""
         has_helped = self._detector.now_ms >= self._paused_until_ms + HELPED_MS
         self._pause_for(PAUSE_S_MIN if has_helped else min(2 * self._pause_s, PAUSE_S_MAX))
         return self._pause_s
@@ -72,7 +77,7 @@ class TransferPolicy:
     def due_transfer(
         self, leadership: Leadership, may_take_over: Callable[[MemberId], bool]
     ) -> Transfer | None:
-        """The transfer that this leader should start now, if any. Called at each tick."""
+        """Return the leadership transfer that should start now, or None. Called at each tick."""
         detector = self._detector
         if detector.local.is_busy:
             self._busy_ms = detector.now_ms
@@ -111,7 +116,10 @@ class TransferPolicy:
         return None
 
     def _misses_full_voter(self, leadership: Leadership) -> bool:
-        """Whether a voter other than the witness has answered neither pings nor appends lately."""
+        """Whether a voter has answered neither this leader's pings nor its appends for seconds.
+
+        A witness does not count.
+        """
         ticks_min = LINK_EVIDENCE_MS // leadership.config.tick_ms
         return any(
             peer.silent_ticks >= ticks_min
@@ -121,13 +129,16 @@ class TransferPolicy:
         )
 
     def _due_preferred(self, leadership: Leadership, candidates: list[MemberId]) -> MemberId | None:
-        """The preferred leader, if it is another server and has been fit for long enough."""
+        """Return the configured preferred leader if the leadership should go to it now, else None.
+
+        It must have been among ``candidates``, and have kept up with the log, for PREFERRED_MS.
+        """
         name, now_ms = leadership.config.preferred_leader, self._detector.now_ms
         members = leadership.membership.members
         preferred = next((each.member_id for each in members if each.node_id == name), None)
         report = self._detector.standing_report(preferred or "")
-        # If the preferred leader can't reach a voter that this server reaches, it would only
-        # transfer the leadership again.
+        # Do not choose the preferred leader if it can't reach a voter that this server reaches. As
+        # leader, it would have to transfer the leadership away again for that reason.
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )

@@ -25,9 +25,11 @@ VERSION: Final = "0.13.0"
 PROTOCOL: Final = 9
 
 FORWARDING_PROTOCOL: Final = 6
-# This is the newest protocol that added kinds of entries, so members have to agree on it.
+# The protocol that introduced chunked commands. It is the newest one that added kinds of log
+# entries, so it is the newest on which the members have to agree before they use it.
 CHUNKS_PROTOCOL: Final = 7
 PINGS_PROTOCOL: Final = 8
 SUBSCRIPTIONS_PROTOCOL: Final = 9
-# Servers up to this protocol do not announce it. Their protocol equals their application's level.
+# A server of this protocol or an older one sends no protocol number in its handshake. Its protocol
+# is the same number as the application level that it does send.
 IMPLICIT_PROTOCOL_MAX: Final = 6
