@@ -94,8 +94,10 @@ def reconcile_log(disk: ReplicationLog, position: Snapshot) -> bool:
 
 def reset_log_after(disk: ReplicationLog, index: int, term: int) -> None:
     """Empty the log, and continue it after the saved state's last entry (``index``, ``term``)."""
-    # The state's term may be higher than the term on disk, because committed entries are applied
-    # from memory before this server has written them. The server can't have voted in that term.
+    # The log must not continue after an entry of a higher term than the saved term, so raise the
+    # saved term first. The state can be ahead because committed entries are applied from memory
+    # before this server has written them. Saving no vote is right, because a vote in that term
+    # would be on disk.
     if term > disk.hard_state.term:
         disk.append(HardState(term, None), [])
     disk.reset(index, term)

@@ -29,8 +29,9 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.1
 IDLE_INTERVAL_S: Final = 3.0  # the longest pause between runs on an idle node
 BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
-# A follower counts as lagging if its reply to a hash check takes longer than this. The limit allows
-# for INTERVAL_S, which a reply may have to wait if the follower must apply entries first.
+# A follower counts as lagging if it takes longer than this to answer the leader's request for its
+# state hash. The limit is well above INTERVAL_S, because a follower that must first apply more
+# entries answers only in a later periodic run.
 PROMPT_REPLY_S: Final = 0.4
 
 
@@ -45,14 +46,20 @@ class Cron:
         self._core = driver.core
         self._due_commands = due_commands
         self._next_hash_check_s = 0.0
-        self._replies_due_s = math.inf  # when the replies to the last hash check are due
-        # The batches that are still to be proposed. None means that new ones must be fetched.
+        # When to note which followers have answered the last request for their state hashes in
+        # time.
+        self._replies_due_s = math.inf
+        # The batches of periodic commands that are still to be proposed. If it is None, the next
+        # run asks ``due_commands`` for new ones.
         self._batches: Iterator[Sequence[bytes]] | None = None
         # The term and index of the last entry of the batch proposed last.
         self._proposed = (0, 0)
 
     def __call__(self) -> float:
-        """Run all tasks once. Returns the seconds until the next run is due."""
+        """Propose periodic commands and compare state hashes, as far as either is due.
+
+        Return the seconds until the next call is due.
+        """
         if not self._has_batch_in_flight():
             self._propose_batch()
         self._run_hash_check()
@@ -69,7 +76,7 @@ class Cron:
         return pause_s if may_pause else INTERVAL_S
 
     def _has_batch_in_flight(self) -> bool:
-        """Whether the last batch is still unapplied.
+        """Whether the last proposed batch of periodic commands is still waiting to be applied.
 
         Return False if this node has lost the leadership since, because the batch may never be
         applied.
@@ -92,7 +99,8 @@ class Cron:
         core = self._core
         with self._driver.core_lock:
             if core.role is Role.LEADER and self._driver.tracker.disk_space is not DiskSpace.NONE:
-                with suppress(NoLeaderError, BusyError):  # the commands will be due again next time
+                # If the proposal fails, ``due_commands`` will return the commands again later.
+                with suppress(NoLeaderError, BusyError):
                     self._proposed = core.term, core.propose(commands) + len(commands) - 1
                     return True
         return False
@@ -100,8 +108,9 @@ class Cron:
     def _run_hash_check(self) -> None:
         """Request the peers' state hashes, or reply to the leader's request."""
         driver, hash_check = self._driver, self._driver.hash_check
-        # Read the applied index before the hash. If the requested index was applied by then, its
-        # hash is sure to exist.
+        # Read the applied index before asking for the hash. In the other order, the requested entry
+        # could be applied in between. The hash would then be None although the index counts as
+        # applied, and the request would be dropped unanswered.
         request, applied_index = hash_check.request, driver.applied_index
         hash_there = driver.machine.hash_at(request.applied_index) if request else None
         is_due = self._core.role is Role.LEADER and driver.clock.now_s() >= self._next_hash_check_s

@@ -16,8 +16,9 @@ from raft.core.version import PINGS_PROTOCOL
 from raft.driver.driver import Driver
 
 LOAD_WINDOW_S: Final = 1.0
-# A process that uses this share of a core counts as busy, and not as starved of CPU time. The share
-# is low, because a process gets little more on a machine shared by several nodes and their clients.
+# A process that uses at least this share of a core counts as busy. Its late answers are then blamed
+# on its load, and not on a sick machine. The share is low, because a process gets little more on a
+# machine shared by several nodes and their clients.
 BUSY_SHARE: Final = 0.2
 # A node that sends this much also counts as busy. It may fill a slow link, which delays its
 # answers.
@@ -25,7 +26,7 @@ BUSY_BYTES_PER_S: Final = 64 * 1024
 
 
 class HealthProbe:
-    """Collects a ``LocalHealth`` at each tick."""
+    """Measures this node's load, disk and links at each tick, for the failure detector."""
 
     def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._driver = driver
@@ -34,8 +35,8 @@ class HealthProbe:
         self._cpu_clock = cpu_clock
         self._window_start = driver.clock.now_s(), cpu_clock(), 0
         self._is_busy = False
-        # While entries are being applied: the applied index, and the CPU time when it was first
-        # seen.
+        # Used to detect a long call of ``apply``: the applied index, and the process's CPU time
+        # when that index was first seen. None while nothing is being applied.
         self._applying: tuple[int, float] | None = None
 
     def measure_locked(self, now_s: float) -> LocalHealth:

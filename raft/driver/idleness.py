@@ -24,23 +24,29 @@ class Idleness:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self.is_idle = False
-        self.on_end: list[Callable[[], None]] = []  # called with the node's lock held
-        # Given a number of seconds, returns whether the application's cron will have nothing to
-        # propose for that long, provided that the node stays idle.
+        # Functions to call when the node stops being idle. They run with the node's lock held.
+        self.on_end: list[Callable[[], None]] = []
+        # The application sets this function. Given a number of seconds, it returns whether the
+        # application will have no periodic commands to propose for that long, if the node stays
+        # idle.
         self.may_pause_cron: Callable[[float], bool] = lambda _: False
-        self._has_activity = False  # since the last tick
-        # The core's term, leader and last index at the last tick.
+        self._has_activity = False  # whether ``note_activity`` was called since the last tick
+        # The core's term, leader and last index at the last tick. A change counts as activity.
         self._position: tuple[object, ...] = ()
         self._active_s = 0.0  # when the node was last seen to be active
 
     def note_activity(self) -> None:
-        """Report activity that the core does not see. Safe on any thread, with any lock held."""
+        """Keep the node from being idle, because of activity that does not show in the Raft core.
+
+        Any thread may call this, with any lock held.
+        """
         self._has_activity = True
 
     def update(self, now_s: float, *, has_work: bool) -> None:
         """Recompute ``is_idle``. The caller holds the node's lock.
 
-        ``has_work`` says whether the driver has pending work or a problem.
+        ``has_work`` is True if the node has pending requests, unapplied entries or any problem. It
+        is then not idle.
         """
         core = self._core
         position = core.term, core.leader_id, core.log.last_index

@@ -75,10 +75,12 @@ class Inbox:
         with self._driver.core_lock:
             self._links.connected[hello.sender] = hello.boot_id
             self._links.versions[hello.sender] = hello.peer_version
-            # Dial the peer even if this node does not know it as a member, because it needs our
-            # replies. It may be a leader that was added recently, or this node may be new itself.
+            # Our replies to this peer need a connection in the other direction. So dial it even if
+            # it is not in our membership: it may be a leader that was added recently, or this node
+            # may be new and have no membership yet.
             self._driver.callbacks.append(self._links.ensure_link(peer))
-            # Replies on the peer's old connection may be lost, so probe again.
+            # The peer's replies on its old connection may have been lost. So if this node leads, it
+            # checks again how far the peer's log matches.
             self._core.leadership.on_connected(hello.sender)
             self._links.put(self._core.detector.on_connected(hello.sender))
         self._driver.snapshotter.resend(hello.sender)
@@ -91,13 +93,14 @@ class Inbox:
             self._check_peer_death_locked(member_id)
 
     def on_link_up(self, member_id: MemberId) -> None:
-        """Handle a peer accepting this node's outbound connection."""
+        """Handle a new outbound connection, which the peer has just accepted."""
         with self._driver.core_lock:
             self._links.dead.discard(member_id)
             if (link := self._links.get(member_id)) is not None:
                 self._links.versions[member_id] = link.peer_version
-            # Send the cluster time first. A candidate that has just started then knows it before it
-            # wins.
+            # Send our cluster time, the clock that all members share, before anything else. If the
+            # peer has just started and is a candidate, it then knows that time before our vote
+            # makes it leader.
             self._driver.send_clock_reports_locked([member_id])
             self._core.leadership.on_connected(member_id)
             self._links.put(self._core.detector.on_connected(member_id))
@@ -118,7 +121,7 @@ class Inbox:
     # ---- Messages ------------------------------------------------------------------------------
 
     def on_messages(self, messages: Sequence[Message]) -> None:
-        """Process a batch of messages from one peer, at the cost of one log write and one reply.
+        """Process a batch of messages from one peer together, so that they share one log write.
 
         Raises FrameError for a message that no correct server can have sent.
         """
@@ -167,16 +170,25 @@ class Inbox:
         clock.on_report(report)
         leads = self._core.role is Role.LEADER
         if leads and clock.due_offset_ms(voters, clock.agreed_offset_ms) is not None:
-            # The offset to Unix time has changed. Wake the application's cron, which proposes it.
+            # The voters' wall clocks have moved against the cluster time, so the logged offset
+            # between the two must change. Run the application's periodic task now, which proposes
+            # the new offset.
             self._driver.applier.wake_cron_locked()
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
-        """Treat a request as a subscription to commits, if its sender is too old to subscribe."""
+        """Send commits without delay to a follower of an older version that has made this request.
+
+        Newer followers ask for that with a CommitSubscription when they need it. Older ones can't,
+        so any forwarded write or read from them counts as such a subscription.
+        """
         if self._links.version_of(request.sender).protocol < SUBSCRIPTIONS_PROTOCOL:
             self._core.leadership.subscribe(CommitSubscription(*request[:3]))
 
     def _dispatch_chunk_message_locked(self, message: Message) -> None:
-        """Route snapshot and legacy chunk messages, which the core only counts as signs of life."""
+        """Pass on the contents of snapshot messages, and of large entries from an older leader.
+
+        The core has seen these messages already, but has only counted them as signs of life.
+        """
         if message.term != self._core.term:
             return
         snapshotter = self._driver.snapshotter
@@ -190,7 +202,11 @@ class Inbox:
                 self._reply_to_legacy_chunk_locked(message.digest, received_bytes)
 
     def _on_hash_report_locked(self, report: HashReport) -> None:
-        """Handle a hash check request, reply or verdict, and stop serving if the state differs."""
+        """Handle a message of the state hash comparison, and halt if this node's state differs.
+
+        The message is the leader's request, a follower's reply, or the leader's announcement of the
+        majority's hash.
+        """
         core, hash_check, callbacks = self._core, self._driver.hash_check, self._driver.callbacks
         if report.term != core.term:
             return
@@ -198,9 +214,12 @@ class Inbox:
         leads = core.role is Role.LEADER
         self._links.put(hash_check.on_report(report, core.membership, leads=leads))
         if not leads:
-            self._driver.applier.wake_cron_locked()  # the cron sends the reply
+            # Run the periodic task now, which answers the request.
+            self._driver.applier.wake_cron_locked()
         if hash_check.halt_reason and was_well:
-            # Record the halt on disk before the callbacks that tell clients of it.
+            # This node's state is wrong, so it stops serving. Queue the write of the file
+            # ``halted`` before failing the requests, so that the halt is on disk before any client
+            # learns of it.
             callbacks.append(self._driver.halt_file.update)
             core.step_down_permanently()
             self._driver.tracker.fail_all(hash_check.halt_reason)
@@ -212,7 +231,11 @@ class Inbox:
     # ---- Reads of followers (see ``raft/requests/follower_reads.py``) -----------------------------------
 
     def _on_read_index_request_locked(self, request: ReadIndexRequest) -> None:
-        """Start a read for a follower. When it is ready, ``_send_read_index_reply`` answers."""
+        """On the leader: find the read index that a follower has requested.
+
+        This starts a read on the follower's behalf. When that read may proceed,
+        ``_send_read_index_reply`` sends the follower its index.
+        """
         if request.term != self._core.term:
             return
         self._subscribe_older_follower_locked(request)
@@ -241,10 +264,13 @@ class Inbox:
     # ---- Long messages, and legacy chunks (see ``raft/driver/legacy_chunks.py``) ----
 
     def on_partial_message(self, member_id: MemberId) -> None:
-        """Count a partly received long message as a sign of life from this peer."""
+        """Count a partly received long message as a sign of life from this peer.
+
+        If the peer is our leader, also tell it that this node is alive.
+        """
         with self._driver.core_lock:
-            # A leader of protocol 1 does not understand keepalives, so it will soon step down for
-            # lack of answers. Do not reset the election timer for such a leader.
+            # A leader of version 0.1.0 does not understand our keepalive, so it will soon step down
+            # for lack of answers. Do not reset the election timer for such a leader.
             if not self._links.version_of(
                 member_id
             ).is_protocol_1 and self._core.on_partial_message(member_id):
@@ -266,15 +292,16 @@ class Inbox:
     def _reply_to_legacy_chunk_locked(self, digest: bytes, size_bytes: int) -> None:
         """Tell the leader how many bytes of the data with this digest have arrived."""
         core = self._core
-        # No reply may be sent before the term is on disk. The leader will send the chunk again.
+        # The reply carries our term, so it must not be sent before that term is on disk. Skipping
+        # it is harmless, because the leader will send the chunk again.
         if core.leader_id not in (None, core.member_id) and core.is_term_durable:
             ids = core.member_id, core.leader_id, core.term
             self._links.put([LegacyChunkReply(*ids, digest, size_bytes, size_bytes)])
 
     def _resolve_append_reference_locked(self, reference: AppendReference) -> AppendEntries:
-        """Turn an AppendReference into the AppendEntries with its data.
+        """Turn an older leader's append, whose data came ahead in chunks, into an AppendEntries.
 
-        If the data is no longer buffered, return a plain heartbeat instead, and tell the leader to
+        If that data is no longer buffered, return a plain heartbeat instead, and tell the leader to
         send the data again.
         """
         data = self._driver.legacy_chunks.get(reference.digest, self._driver.clock.now_s())

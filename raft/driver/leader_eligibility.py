@@ -36,7 +36,7 @@ class LeaderEligibility:
         self._driver = driver
         self._core = driver.core
         self._disk_health = driver.disk_health
-        self._next_transfer_s = 0.0  # when another voter may be asked to lead again
+        self._next_transfer_s = 0.0  # the earliest time for another transfer due to a full disk
 
     def on_disk_space_change(self) -> None:
         """React to a change in free disk space without waiting for the next tick.
@@ -55,8 +55,8 @@ class LeaderEligibility:
         core.disk_space = disk_health.disk_space
         self._transfer_if_disk_full_locked()
         self._update_disk_space_locked()
-        # A node with much to apply should not lead, because its clients would have to wait for
-        # that.
+        # A node with many committed entries still to apply should not lead, because it could answer
+        # no client until it has applied them.
         is_behind = core.log.commit_index - applier.applied_index > APPLY_LAG_MAX
         core.may_campaign = not (
             disk_health.is_hung
@@ -82,7 +82,8 @@ class LeaderEligibility:
     def _update_disk_space_locked(self) -> None:
         core, tracker = self._core, self._driver.tracker
         refused = tracker.disk_space_alarm
-        # Do not start rejecting writes during a transfer. They wait for the next leader, which has
+        # During a leadership transfer, leave ``tracker.disk_space`` as it is, so that writes are
+        # not rejected for this node's full disk. They wait for the next leader, which may have
         # space.
         if core.leadership.transferee is None:
             tracker.disk_space = (

@@ -23,10 +23,11 @@ from typing import Final
 
 from raft.core.messages import DIGEST_BYTES, LegacyChunk
 
-# The most data that a follower buffers. A leader sends less than this ahead of its entries.
+# The most bytes of large entries that a follower buffers. A leader never sends this much data ahead
+# of the appends that refer to it.
 HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-# A follower drops data if its entry does not arrive within this time. The leader has then failed or
-# abandoned the write.
+# A follower drops a large entry's buffered data if neither more data nor the entry's append arrives
+# within this time. The leader has then failed, or abandoned the write.
 HELD_S_MAX: Final = 30.0
 # After the entry has arrived, the data is kept this much longer. If the reply is lost, the leader
 # sends the reference again.
@@ -40,7 +41,8 @@ class _BufferedPayload:
     size_bytes: int
     until_s: float
     buffer: BytesIO = field(default_factory=BytesIO)  # getvalue() returns the bytes without a copy
-    # Updated with each chunk. Hashing everything at the end would take a tenth of a second.
+    # The hash of the data so far, updated with each chunk. Hashing all data at the end would block
+    # the event loop for a tenth of a second.
     hash: blake2b = field(default_factory=lambda: blake2b(digest_size=DIGEST_BYTES))
 
 

@@ -1,6 +1,7 @@
-"""The application's view of the other nodes: liveness, versions, app messages and commit notices.
+"""The application's access to the other nodes: whether they run, their versions, and messaging.
 
-None of this is part of Raft. Any thread may call it.
+An *app message* is a best-effort message from the application on one node to the application on
+another. None of this is part of Raft. Any thread may call this module.
 """
 
 from __future__ import annotations
@@ -27,14 +28,17 @@ class Peers:
         self._commit_subscriber, self._loop = driver.tracker.commit_subscriber, driver.loop
 
     def expect_commits(self) -> None:
-        """Ask the leader to send each commit at once, because a client of this node waits for one.
+        """Ask the leader to report each commit at once, because a client here waits for new writes.
 
-        Call this when a wait begins, and at least twice a second while it lasts. This node's own
-        reads and writes don't need it. It is cheap and takes no lock, so the caller may hold any
-        lock.
+        Normally a follower learns of commits after a short delay. Call this when a client begins to
+        wait for writes made through other nodes, and at least twice a second while it waits. This
+        node's own reads and writes don't need it. The call is cheap and takes no lock, so the
+        caller may hold any lock.
         """
         if self._commit_subscriber.expect_commits():
-            self._loop.wake()  # ``RequestTracker.flush_writes`` sends the subscription
+            # Wake the event loop, where ``RequestTracker.flush_writes`` sends the request to the
+            # leader.
+            self._loop.wake()
 
     def is_alive(self, member_id: MemberId, *, except_boot_id: str = "") -> bool:
         """Whether this member's process is known to run.
@@ -47,7 +51,10 @@ class Peers:
             return self._links.is_alive(member_id, except_boot_id=except_boot_id)
 
     def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:
-        """Whether this process of a member still runs; None if that can't be known."""
+        """Whether the member's process with this ``boot_id`` still runs; None if that is unknown.
+
+        A process gets a new random boot id each time it starts.
+        """
         if member_id == self._me:
             return boot_id == self._boot_id
         with self._lock:
@@ -67,11 +74,12 @@ class Peers:
         dial()
 
     def broadcast(self, data: bytes, *, level: int = 0, defer: bool = False) -> None:
-        """Send an app message to every linked node, in call order. It may be lost.
+        """Send ``data`` to the application on every connected node.
 
-        Nodes whose application level is below ``level`` do not get it, nor does the witness. With
-        ``defer``, the message may stay queued until ``flush``. This method does not take the node's
-        lock, so the caller may hold it.
+        Messages keep their order, but may be lost. A witness does not get it, nor does a node whose
+        application version has a ``PeerVersion.level`` below ``level``. With ``defer``, the message
+        may stay queued until ``flush``. This method does not take the node's lock, so the caller
+        may hold it.
         """
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
@@ -88,9 +96,9 @@ class Peers:
 
     @property
     def message_gaps(self) -> Mapping[MemberId, int]:
-        """For each node, how often it may have missed broadcasts.
+        """For each node, a counter that grows whenever that node may have missed a broadcast.
 
-        The count grows when a message is dropped for a slow peer, and when a link comes up.
+        That happens when a message is dropped because the peer is too slow, and at each reconnect.
         """
         return {member_id: link.gaps_count for member_id, link in list(self._links.items())}
 
@@ -110,10 +118,10 @@ class Peers:
         }
 
     def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
-        """Send an app message to one node.
+        """Send ``data`` to the application on one node. The message may be lost.
 
-        Return False if the node is not connected in both directions, or its level is below
-        ``level``.
+        Return False, and send nothing, if the node is not connected in both directions, or if its
+        application version has a ``PeerVersion.level`` below ``level``.
         """
         link = self._links.get(member_id)
         can_answer = link is not None and link.is_up and member_id in self._links.connected

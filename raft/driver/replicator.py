@@ -39,7 +39,8 @@ class Replicator:
         ``on_snapshot_due(member_id, match_index)`` is called when a follower needs entries that
         have been compacted.
         """
-        self._core_lock = core_lock  # the driver's ``core_lock``
+        # Takes the node's lock, and on exit lets the driver react to changes of the core.
+        self._core_lock = core_lock
         self._core = core
         self._disk = disk
         self._links = links
@@ -50,7 +51,10 @@ class Replicator:
     # ---- Caller holds the node's lock ----------------------------------------------------------
 
     def queue_due_locked(self, now_s: float, busy_s: float = 0.0) -> float | None:
-        """Queue the appends that are due. Returns the seconds until more are due, if any."""
+        """Queue the append that is due for each follower, or start a disk read or snapshot for it.
+
+        Return the seconds until more appends are due, or None if none will be.
+        """
         if self._core.role is not Role.LEADER:
             return None
         due_by_follower, next_s = self._core.due_appends(self._links, now_s, busy_s)
@@ -73,8 +77,8 @@ class Replicator:
         entries = self._read(due)
         with self._core_lock:
             self._reading_for.discard(member_id)
-            # Nothing is sent if the follower needs other entries by now: the next iteration sends
-            # those.
+            # The follower may need other entries by now than those that were read. Then nothing is
+            # sent here, and the event loop's next iteration finds the right ones.
             if append := self._core.leadership.append_from_disk_entries(member_id, entries):
                 self._links.put([append])
 
@@ -82,4 +86,4 @@ class Replicator:
         try:
             return self._disk.read(wanted.first, wanted.last, self._core.config.append_bytes_max)
         except IndexError:
-            return []  # truncated or dropped since the core asked for them
+            return []  # the entries were truncated or compacted since the core asked for them

@@ -27,7 +27,7 @@ class _Chunk(NamedTuple):
 
     end_offset: int
     sent_s: float
-    in_flight_count: int  # So many chunks, including this one, were on their way when it was sent.
+    in_flight_count: int  # how many chunks were unacknowledged once this one was sent
 
 
 class SendWindow:
@@ -63,7 +63,10 @@ class SendWindow:
                 self._resize(chunk.in_flight_count, now_s - chunk.sent_s)
 
     def rewind(self) -> None:
-        """Take the chunks in flight for lost, and go on with one chunk at the first of them."""
+        """Treat all unacknowledged chunks as lost, and resume sending at the first of them.
+
+        The window shrinks to one chunk.
+        """
         self._resent_until = max(self._resent_until, self.next_offset)
         self.next_offset = self.acknowledged_bytes
         self._in_flight.clear()

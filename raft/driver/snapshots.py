@@ -53,9 +53,9 @@ SAVE_INTERVAL_S: Final = 60.0
 # On an almost full disk the state is saved this often, because only a save frees the space of
 # deleted data.
 FULL_DISK_SAVE_INTERVAL_S: Final = 1.0
-# Each save comes after a random fraction, between this value and 1, of the interval or log size
-# that triggers it. Without that jitter the nodes would save at the same time, and no majority would
-# be free to serve clients.
+# The time or log growth that triggers a save is multiplied by a random factor between this value
+# and 1. Without that jitter all nodes would save at the same time, and no majority would be free to
+# serve clients.
 SAVE_SHARE_MIN: Final = 0.5
 POLL_S: Final = 0.5
 RESEND_S: Final = 3.0
@@ -63,24 +63,26 @@ RETRY_S: Final = 5.0
 # A transfer is given up after this much silence. The leader then frees its copy of the state and
 # the entries kept for the follower, and the follower deletes what it has received.
 TRANSFER_TIMEOUT_S: Final = 120.0
-# The log keeps the entries that a live follower needs next, even while the follower receives a
-# snapshot. Otherwise it would soon need another snapshot. For this the log may grow to
-# PINNED_FACTOR times its usual size. With enough free disk, it may grow to PINNED_FACTOR times the
-# larger of the last snapshot and PINNED_BYTES_MIN, because a large snapshot takes long to send, and
-# just two large commands can fill a short log.
+# While a follower receives a snapshot, the log keeps the entries after it, or the follower would
+# soon need another snapshot. For that the log may grow to PINNED_FACTOR times its usual size. That
+# may be too little, because a large snapshot takes long to send, and two large commands can fill a
+# short log. So if the disk has room, the log may also grow to PINNED_FACTOR times the snapshot's
+# size, or PINNED_FACTOR times this value.
 PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
 # How long the entries after a snapshot are kept once a follower has installed that snapshot.
 PINNED_AFTER_S: Final = 10.0
-# The limit on concurrent outgoing transfers. Each needs a copy of the state on this node's disk.
+# The most snapshots that are sent at the same time. Each needs a copy of the state on this node's
+# disk.
 TRANSFERS_MAX: Final = 2
 # Compaction keeps at most this many of the newest entries for slow followers, however small they
 # are. Applying that many takes seconds, so a snapshot would be no slower.
 TAIL_ENTRIES_MAX: Final = 200_000
-# On a disk that is running out of space, the log takes a quarter of what is free, but at least an
-# eighth of its usual size.
+# When the disk runs low on space, the log's size limit shrinks to a quarter of the free space, but
+# not below an eighth of the usual limit.
 FREE_SPACE_DIVISOR: Final = 4
 SHORT_LOG_DIVISOR: Final = 8
-# For this long the status names a follower that could not keep up.
+# If a follower needs a second snapshot right after installing one, the node's status lists it as
+# left behind for this long.
 BEHIND_S: Final = 60.0
 
 
@@ -89,11 +91,14 @@ class SnapshotHost(Protocol):
 
     @property
     def is_state_corrupt(self) -> bool:
-        """Whether the state must not be saved, because it differs or the node has failed."""
+        """Whether the state may be corrupt, and so must not be saved.
+
+        That is so if its hash differs from the other nodes', or after a fatal error.
+        """
 
     @property
     def is_disk_almost_full(self) -> bool:
-        """Whether this node's disk has less free space than its reserve."""
+        """Whether this node's disk is so full that writes which need space may be refused."""
 
     @property
     def applied_index(self) -> int:
@@ -103,9 +108,10 @@ class SnapshotHost(Protocol):
         """Capture the state. Return its applied index, and a function that saves it."""
 
     def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
-        """If this follower is the witness, return the log position to send it instead of a state.
+        """If the follower is a witness, return the snapshot metadata to send it; otherwise None.
 
-        Return None for any other follower. ``index`` is that of the last saved state.
+        A witness stores no state, so it gets only the index, term and membership. ``index`` is the
+        last entry that this node's saved state includes.
         """
 
     def live_match_indexes(self) -> list[int]:
@@ -129,7 +135,7 @@ class SnapshotHost(Protocol):
     def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
-        """Send the leader the reply to ``chunk``."""
+        """Tell the leader, in reply to ``chunk``, how much of the snapshot has arrived."""
 
     def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
         """Call ``replace_state``, which replaces this node's state with a received snapshot.
@@ -147,9 +153,10 @@ class _OutgoingTransfer:
     snapshot_id: int
     began_s: float
     sent_s: float
-    # How often a chunk was resent since the follower last answered. Silence is measured in resends
-    # and not in time. A follower that is installing answers only when it gets a chunk, and nothing
-    # is resent while state-flusher is busy copying or saving the state.
+    # How often a chunk was resent since the follower last answered. The transfer times out by this
+    # count, and not by the clock. A follower that is installing the snapshot only answers chunks,
+    # and none are resent while the thread state-flusher is busy here. A clock would blame the
+    # follower for that silence.
     resends_count: int = 0
     window: SendWindow = field(default_factory=SendWindow)  # The snapshotter's lock guards it.
 
@@ -167,8 +174,8 @@ class _IncomingTransfer:
 class Snapshotter:
     """Saves this node's state, and sends and receives snapshots.
 
-    The thread ``state-flusher`` saves, opens and installs. The thread ``snapshot-transfer`` reads and
-    writes the chunks.
+    The thread ``state-flusher`` saves the state, opens snapshots for sending, and installs received
+    ones. The thread ``snapshot-transfer`` reads outgoing chunks and writes incoming ones.
     """
 
     def __init__(
@@ -194,14 +201,17 @@ class Snapshotter:
         self._wanted: set[MemberId] = set()  # followers whose transfer has not begun
         self._begun_s: dict[MemberId, float] = {}  # when each follower's last transfer began
         self._outgoing: dict[MemberId, _OutgoingTransfer] = {}
-        self._finished: list[_OutgoingTransfer] = []  # ended transfers whose readers are still open
-        # For each follower that has installed a snapshot: the snapshot's index, and the time.
+        # Transfers that have ended. The thread state-flusher still has to close their snapshots.
+        self._finished: list[_OutgoingTransfer] = []
+        # For each follower that has installed a snapshot: the snapshot's index, and when that was.
         self._installed: dict[MemberId, tuple[int, float]] = {}
         self._snapshot_bytes = 0  # the size of the last snapshot that was sent
-        # For each follower: when it last needed another snapshot right after installing one.
+        # For each follower that could not keep up: when it last needed another snapshot right after
+        # installing one.
         self._behind_s: dict[MemberId, float] = {}
         self._incoming: _IncomingTransfer | None = None
-        self._is_woken = False  # if True, state-flusher skips its next sleep
+        # set by ``wake``: state-flusher must not sleep before its next check
+        self._is_woken = False
         self._stopping = False
         # Tasks that snapshot-transfer runs in order; None stops it.
         self.transfer_tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -212,7 +222,9 @@ class Snapshotter:
         self._saved_s = self._clock.now_s()
         self._saved_log_bytes = 0  # the size of the log after the last save
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
-        self._is_log_pinned = False  # the log keeps saved entries for a follower
+        # True if the log keeps entries that could be compacted, because a follower still needs
+        # them.
+        self._is_log_pinned = False
         self.alarm = ""  # why the state can't be saved; "" if it can
         self.install_alarm = ""  # why the last snapshot was not installed; "" if it was
 
@@ -268,7 +280,7 @@ class Snapshotter:
             return waiting | sent
 
     def resend(self, member_id: MemberId) -> None:
-        """Send again what this follower has not acknowledged: a broken connection may have lost it."""
+        """Resend the unacknowledged snapshot chunks to this follower, which may have lost them."""
         self.transfer_tasks.put(partial(self._resend, member_id))
 
     # ---- Thread snapshot-transfer ----------------------------------------------------------------
@@ -285,7 +297,8 @@ class Snapshotter:
             if outgoing is None:
                 return
             outgoing.window.rewind()
-            # A follower that has every byte gets an empty chunk. Its reply shows that it is alive.
+            # If the follower already has all bytes, this sends an empty chunk. The follower's reply
+            # then shows that it is still alive while it installs the snapshot.
             offset = self._take_next_chunk_locked(outgoing)
         self._send_chunk(outgoing, term, offset)
 
@@ -333,8 +346,9 @@ class Snapshotter:
             outgoing.resends_count = 0
             index, size_bytes = None, outgoing.reader.size_bytes
             if reply.outcome is SnapshotOutcome.INSTALLED:
-                # Record the install before removing the transfer, so that _compact_log keeps the
-                # entries after the snapshot throughout.
+                # The follower will need the entries after the snapshot next. _compact_log keeps
+                # them while the follower is in _outgoing or _installed, so add it to _installed
+                # before it is removed from _outgoing.
                 index = outgoing.reader.index
                 self._installed[reply.sender] = (index, self._clock.now_s())
             if reply.outcome is not SnapshotOutcome.MORE:
@@ -411,9 +425,9 @@ class Snapshotter:
             is_whole = chunk.is_last
         with self._lock:
             self._incoming = incoming
-            # Mark the transfer complete only together with setting _incoming. Otherwise
-            # state-flusher could install it and clear _incoming first, and would then find it
-            # again.
+            # Set is_complete under the same lock as _incoming. If it were set earlier, the thread
+            # state-flusher could install the snapshot and clear _incoming in between. The
+            # assignment above would then bring it back, and it would be installed twice.
             incoming.is_complete = is_whole
             if is_whole:
                 self._due.notify()
@@ -448,7 +462,10 @@ class Snapshotter:
     # ---- Thread state-flusher ------------------------------------------------------------------
 
     def run(self) -> None:
-        """The thread state-flusher: save, open and install snapshots until ``stop``; then save."""
+        """Run the thread state-flusher: save the state, and send and install snapshots.
+
+        After ``stop``, save the state once more and return.
+        """
         while not self._stopping:
             self._check_log_files_exist()
             with self._lock:
@@ -478,8 +495,9 @@ class Snapshotter:
             raise DataFilesDeletedError(path)
 
     def _startable_transfers_locked(self) -> list[MemberId]:
-        # Wait RETRY_S between transfers to one follower. It may keep refusing them, for example
-        # because its disk is full, and each attempt makes a copy of the state.
+        # Start at most one transfer to each follower in RETRY_S. A follower may keep refusing
+        # snapshots, for example because its disk is full, and each attempt makes a copy of the
+        # state.
         latest_s = self._clock.now_s() - RETRY_S
         ready = [m for m in self._wanted if self._begun_s.get(m, latest_s) <= latest_s]
         return ready[: TRANSFERS_MAX - len(self._outgoing)]
@@ -496,8 +514,9 @@ class Snapshotter:
             return True
         if (growth_bytes := self._disk.size_bytes - self._saved_log_bytes) > 0:
             log_bytes = self._save_share * self._affordable_log_bytes() / 2
-            # The chunks of incomplete long commands do not count as growth. A save would only move
-            # them from the log into the state, where they are needed only briefly.
+            # Save when the log has grown enough, not counting the chunks of long commands that are
+            # still incomplete. A save would only copy those chunks from the log into the state,
+            # where they are needed only until the command is complete.
             if growth_bytes > log_bytes + sum(self._machine.parts.progress().values()):
                 return True
         interval_s = self._save_share * SAVE_INTERVAL_S
@@ -506,9 +525,10 @@ class Snapshotter:
         return self._clock.now_s() - self._saved_s > interval_s
 
     def _affordable_log_bytes(self) -> int:
-        """Return the size that the log may have now, which is less if disk space is short.
+        """Return the log's size limit, which is lower than configured while disk space is short.
 
-        Deletions are logged too. If the log took the last free space, nothing could free any.
+        The log must not take the last free space, because the deletions that would free space have
+        to be logged too.
         """
         free_bytes = self._disk.bytes_free()
         # A witness never shortens its log, because the log is all the data that it has.
@@ -541,7 +561,7 @@ class Snapshotter:
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
 
     def _compact_unpinned_entries(self) -> None:
-        """Drop the entries that were kept for followers which no longer need them."""
+        """Compact the log again, to drop entries that no follower needs any more."""
         with self._saving:
             size_bytes = self._disk.size_bytes
             self._compact_log()
@@ -564,7 +584,7 @@ class Snapshotter:
             self._host.compact_log(keep)
 
     def _may_retain_log(self) -> bool:
-        """Whether the log may stay as long as it is for the sake of a follower."""
+        """Whether the log is small enough that it may keep old entries for a lagging follower."""
         size_bytes = self._disk.size_bytes
         if size_bytes < PINNED_FACTOR * self._affordable_log_bytes():
             return True
@@ -629,8 +649,8 @@ class Snapshotter:
         except (OSError, StateError) as error:
             self._reject_snapshot(incoming, error)
             return
-        # With its state on disk, the state machine can check the snapshot by loading it: if the
-        # snapshot is damaged, it loads its own state again.
+        # Save the present state first. The state machine may find out only while loading the
+        # snapshot that it is damaged, and must then be able to load its own state again.
         self.save()
         try:
             with self._saving:

@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 
 # When idle, the core is ticked at least this many times per heartbeat interval.
 IDLE_TICKS_PER_HEARTBEAT: Final = 5
-# An idle node checks its health at this interval. It must be short enough that the failure detector
-# does not mistake the gap for a stall.
+# An idle node runs the failure detector and its other checks only at this interval. The interval
+# must stay below STALL_MS, or the detector would conclude that this process had been paused.
 IDLE_MONITOR_S: Final = 0.35
 assert 1000 * (IDLE_MONITOR_S + PING_TICKS * TICK_S) < STALL_MS
 _is_up: Final = attrgetter("is_up")
@@ -48,8 +48,8 @@ class Ticker:
             TICK_S, driver.config.heartbeat_interval_s / IDLE_TICKS_PER_HEARTBEAT
         )
         self._next_monitor_s = 0.0  # when an idle node next checks its health
-        self._next_clock_s = 0.0  # when the next clock reports are due
-        self._clock_is_wrong = False  # whether the last log message reported a clock skew
+        self._next_clock_s = 0.0  # when this node next sends the peers its clock readings
+        self._clock_is_wrong = False  # whether a warning about this machine's clock is in effect
 
     def run(self) -> None:
         """Tick until the node stops."""
@@ -61,8 +61,9 @@ class Ticker:
                 leader_id = self._core.leader_id
                 driver.leader_changed.wait(self._sleep_s_locked())
                 if self._core.leader_id != leader_id:
-                    # Discard the time slept so far. It must not count against the new leader's
-                    # timers.
+                    # The leader has changed, which has restarted the election or heartbeat timers.
+                    # Do not deliver ticks for the time slept before the change, or they would
+                    # expire early.
                     last_s = driver.clock.now_s()
                     self._update_idleness_locked(last_s)
             driver.loop.replace_thread_if_blocked()
@@ -100,9 +101,9 @@ class Ticker:
         driver.idleness.update(now_s, has_work=has_work)
 
     def _needs_loop_locked(self) -> bool:
-        """Whether the tick may have created work for the event loop.
+        """Whether the event loop must be woken, because this tick may have created work for it.
 
-        On an idle node, the usual such work is a heartbeat to send.
+        On an idle node that work is usually a heartbeat to send.
         """
         driver, core = self._driver, self._core
         if not driver.idleness.is_idle or driver.callbacks or core.has_ready:
@@ -113,23 +114,26 @@ class Ticker:
         )
 
     def _sleep_s_locked(self) -> float:
-        """Return how long the timer thread may sleep.
+        """Return how long the timer thread may sleep before it delivers the next ticks.
 
-        It sleeps only one tick during an election or a transfer, and while a read may need a retry.
+        It sleeps only one tick during an election or a leadership transfer, and while reads are
+        pending, because their messages may have to be resent.
         """
         driver, core = self._driver, self._core
         is_led = core.leader_id is not None and core.leadership.transferee is None
         if not is_led or driver.tracker.reads.waiting:
             return TICK_S
-        # With writes pending, wake up often enough to replace an event loop that blocks on one.
+        # While writes are pending, wake up every STEP_S_MAX. Applying one of them may block the
+        # event loop, and this thread then has to start a replacement for the loop's thread.
         return min(
             self._idle_sleep_s, PING_TICKS * TICK_S if driver.tracker.is_empty else STEP_S_MAX
         )
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
         driver, core = self._driver, self._core
-        # A follower's election timer stands still while it writes its log. Its own slow disk is no
-        # reason to doubt the leader, and it could not send vote requests before the write ends.
+        # Do not tick a follower's election timer while it writes its log. Its own slow disk is no
+        # reason to doubt the leader, and it could not send vote requests before the write ends
+        # anyway.
         if core.role is Role.LEADER or not core.is_writing:
             for _ in range(ticks):
                 core.tick()
@@ -147,32 +151,40 @@ class Ticker:
     def _monitor_locked(self, ticks: int, now_s: float) -> None:
         """Check the peers, the disk and the pending requests.
 
-        An idle node skips most of these calls. The skipped ticks are not made up for, because no
-        timeout is running then.
+        An idle node calls this only now and then. ``ticks`` does not include the ticks of the
+        skipped calls, which is harmless because nothing can time out on an idle node.
         """
         driver, core = self._driver, self._core
         core.check_invariants()
         core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
-        # Stay active while a chunked write is incomplete, so that the tracker can time it out.
+        # While only some chunks of a long command have been applied, keep the node from going idle.
+        # The tracker needs all ticks to time out that command if its proposer has died.
         if driver.machine.parts.progress():
             driver.idleness.note_activity()
         self._eligibility.tick_locked(ticks)
         driver.legacy_chunks.evict_expired(now_s)
         driver.after_change_locked()
         driver.tracker.tick(ticks, now_s)
-        # Keep the link to a removed member until it has learned of its removal and has
-        # disconnected.
+        # Close the links to servers that are not members. Keep a link while that server leads, is
+        # still being sent the log, or is connected to us, so that a removed member can learn of its
+        # removal.
         needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
         driver.callbacks.extend(driver.links.remove_unneeded(core.membership, needed))
-        # Retry the links whose thread could not be started when they were created.
+        # If the system could not start a link's thread when the link was created, try again.
         driver.callbacks.extend(link.start for link in driver.links.values() if not link.is_started)
         driver.callbacks.extend(partial(log.warning, "%s", text) for text in core.take_log_events())
 
     def _report_clock_locked(self, now_s: float) -> None:
-        """Send clock reports at the heartbeat interval, and when the wall clock was stepped."""
+        """Send the peers our clock readings, each heartbeat interval or if the wall clock jumps.
+
+        Also repeat a leader's report of low disk space, and log when this machine's clock goes
+        wrong or right.
+        """
         driver, clock = self._driver, self._driver.cluster_clock
         if clock.poll_wall_clock_jump():
-            driver.idleness.note_activity()  # a leader's cron may have to propose a new offset
+            # End idleness, because a leader may now have to propose a new offset between cluster
+            # time and Unix time, which its periodic task does.
+            driver.idleness.note_activity()
         elif now_s < self._next_clock_s:
             return
         self._next_clock_s = now_s + driver.config.heartbeat_interval_s
