@@ -1,16 +1,18 @@
 """Proposes writes with long commands chunk by chunk (``raft/core/chunks.py``).
 
 A node has one chunk in flight at a time, and proposes the next once it has applied that one. So
-other writes wait for one chunk on each link, however long the command is. When all chunks are
-applied, the write itself is proposed, with end markers in place of its long commands.
+other writes are delayed by one chunk at most, however long the command is. When all chunks are
+applied, the write itself is proposed. Each long command in it is replaced by an *end marker*, a
+short entry that joins the command's chunks and executes it.
 
 Rule 1: until its end markers are proposed, a write is definitely not executed, whatever became of
 its chunks. So no error up to that point leaves the outcome unknown.
 Rule 2: a chunked write does not continue under a new leader. During the election its caller may
 have given up and written something newer elsewhere. So the write is returned to its caller for a
 retry, like any write that had to wait for a leader (``raft/requests/pending_writes.py``).
-Rule 3: a node drops the chunks of its failed writes together with its next long write. Because the
-node may die first, the leader also drops the chunks of any write that has stalled.
+Rule 3: the chunks of a failed write stay buffered on all nodes until a log entry discards them. The
+write's node proposes that entry with its next long write. Because the node may die first, the
+leader also discards the chunks of any write that has stalled.
 
 Guarded by the node's lock. Used by ``raft/requests/tracker.py``.
 """
@@ -39,12 +41,12 @@ from raft.requests.pending import PendingRequest, with_error
 
 @dataclass(slots=True)
 class _ChunkedWrite:
-    """A write whose chunks are not all in the log yet."""
+    """A write with long commands, of which some chunks still have to be proposed and applied."""
 
     write_id: int
     pending: PendingRequest
     size_bytes: int
-    chunk: EntryChunk | None  # the next chunk to be applied; None when all are applied
+    chunk: EntryChunk | None  # the chunk in flight or to send next; None when all are applied
     remaining_chunks: Iterator[EntryChunk]
     has_begun: bool = False
 
@@ -59,7 +61,7 @@ class ChunkedWrites:
         write: Callable[[PendingRequest], None],
         deadline_s: Callable[[int], float],
     ) -> None:
-        """``write`` proposes short commands, or raises RaftError.
+        """``write`` proposes a request without splitting its commands, or raises RaftError.
 
         ``deadline_s`` returns the deadline for a write of a given size. Both are methods of
         ``RequestTracker``.
@@ -70,10 +72,15 @@ class ChunkedWrites:
         self._deadline_s = deadline_s
         self.waiting: deque[_ChunkedWrite] = deque()
         self._sent: PendingRequest | None = None  # the chunk in flight
-        self._is_chunk_done = False  # set without the lock
-        # Failed writes whose chunks are still buffered. Ids are added without the lock.
+        # Whether the chunk in flight has been applied or has failed. Its callback sets this without
+        # the node's lock.
+        self._is_chunk_done = False
+        # The ids of failed writes whose chunks the nodes still buffer. The next chunk is proposed
+        # together with entries that discard them. Callbacks add ids without the node's lock.
         self._failed_ids: deque[int] = deque()
-        self._idle_ticks: dict[tuple[int, int], int] = {}  # by (write id, bytes received so far)
+        # On the leader: for how long each incomplete write has made no progress. The key is (write
+        # id, bytes received), so progress restarts the count.
+        self._idle_ticks: dict[tuple[int, int], int] = {}
 
     def add(self, pending: PendingRequest) -> None:
         """Start a chunked write. Raises RaftError: then nothing was proposed."""
@@ -84,7 +91,8 @@ class ChunkedWrites:
         its_chunks, rest = chunks.split_commands(
             write_id, pending.commands, config.chunk_threshold_bytes, config.chunk_bytes
         )
-        # The write can't be acknowledged early, because its chunks may still be dropped.
+        # Never acknowledge this write before it is applied. Its chunks may be discarded before
+        # then, and the write would not be executed.
         pending.ack_before_apply = False
         if pending.preserve_order:
             pending.commands, pending.on_done = (
@@ -95,12 +103,16 @@ class ChunkedWrites:
             return
         write = _ChunkedWrite(write_id, pending, size_bytes, next(its_chunks), its_chunks)
         pending.on_done = partial(self._on_write_done, write, pending.on_done)
-        # The commands' timestamps will be stale when the last chunk is applied, so set them again.
+        # Logging the chunks takes time, so the commands get a fresh timestamp when they are finally
+        # proposed.
         pending.commands, pending.needs_timestamp = rest, True
         self.waiting.append(write)
 
     def advance(self) -> Sequence[PendingRequest]:
-        """Propose the next chunk or finished write. Returns the writes that have failed."""
+        """Propose the oldest write's next chunk, or the write itself once all chunks are applied.
+
+        Return the writes that have failed.
+        """
         failed: list[PendingRequest] = []
         while self.waiting and (self._sent is None or self._is_chunk_done):
             write, sent, self._sent = self.waiting[0], self._sent, None
@@ -108,12 +120,14 @@ class ChunkedWrites:
                 if sent is not None:
                     _on_chunk_result(write, sent)
                 self._propose(write)
-            # Only a chunk's outcome is unknown. The write itself was definitely not executed.
+            # It is unknown whether a chunk was committed. But a chunk executes nothing, so the
+            # write has definitely not been executed, and its caller may retry.
             except OutcomeUnknownError:
                 error = BusyError("no majority has accepted this long write; try again")
                 failed += with_error(self.take_all(), error)
             except (NoLeaderError, NotLeaderError) as error:
-                # Fail the queued writes too, because they have waited for a leader just as long.
+                # There is no usable leader. Fail the writes queued behind this one too, because
+                # they have been waiting for a leader as well.
                 failed += with_error(self.take_all(), error)
             except RaftError as error:
                 failed += with_error([self.waiting.popleft().pending], error)
@@ -150,14 +164,15 @@ class ChunkedWrites:
         on_done: Callable[[PendingRequest], None],
         pending: PendingRequest,
     ) -> None:
-        # Break the reference cycle through ``write``, which would keep the long commands in memory.
+        # Restore the caller's callback. The wrapper refers to ``write``, which refers back to
+        # ``pending``, and that reference cycle would keep the long commands in memory.
         pending.on_done = on_done
         if write.has_begun and pending.error is not None:
             self._failed_ids.append(write.write_id)
         _finish_write(on_done, pending)
 
     def take_all(self) -> list[PendingRequest]:
-        """Remove and return all queued writes. They are definitely not executed."""
+        """Remove and return all queued long writes. None of them has been executed."""
         taken = [write.pending for write in self.waiting]
         self.waiting.clear()
         self._sent = None
@@ -166,9 +181,10 @@ class ChunkedWrites:
     def abort_markers_for_stalled(
         self, progress: Mapping[int, int], ticks: int
     ) -> Sequence[EntryChunk]:
-        """Return a drop marker for each incomplete write that has made no progress for too long.
+        """On the leader: return entries that discard the chunks of long writes which have stalled.
 
-        ``progress`` maps write ids to the bytes received. ``ticks`` have passed since the last
+        A write has stalled if none of its chunks was applied for too long. ``progress`` maps the id
+        of each incomplete write to the bytes applied so far. ``ticks`` is the time since the last
         call.
         """
         idle = {each: self._idle_ticks.get(each, 0) + ticks for each in progress.items()}
@@ -178,9 +194,12 @@ class ChunkedWrites:
 
 
 def _on_chunk_result(write: _ChunkedWrite, sent: PendingRequest) -> None:
-    """Advance ``write`` past its finished chunk. Raises RaftError if it can't continue."""
+    """Handle the outcome of the chunk ``sent``, and move ``write`` on to its next chunk.
+
+    Raises RaftError if the write can't continue.
+    """
     if isinstance(sent.error, AskAgainError) and write.has_begun:
-        return  # the leader was busy: resend the same chunk
+        return  # the chunk had to wait and was handed back, so propose it again
     if sent.error is not None:
         raise sent.error
     if sent.results[-1] is not chunks.ChunkOutcome.KEPT:
@@ -190,13 +209,17 @@ def _on_chunk_result(write: _ChunkedWrite, sent: PendingRequest) -> None:
 
 
 def _finish_write(on_done: Callable[[PendingRequest], None], pending: PendingRequest) -> None:
-    """Call ``on_done`` with a result for each command, and none for chunks."""
+    """Remove the results of chunk entries from the write's results, and call ``on_done``.
+
+    The write fails if a long command could not be executed because its chunks were gone.
+    """
     lacks_chunks = any(result is chunks.ChunkOutcome.MISSING for result in pending.results)
     pending.results = [
         each for each in pending.results if not isinstance(each, chunks.ChunkOutcome)
     ]
     if lacks_chunks and pending.error is None:
         text = "a long command was given up before it was whole"
-        # If there are results, some of the write's other commands were executed.
+        # If the write has results, some of its other commands were executed. Then it must not fail
+        # with an error that invites a retry.
         pending.error = OutcomeUnknownError(text) if pending.results else BusyError(text)
     on_done(pending)

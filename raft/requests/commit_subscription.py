@@ -23,22 +23,28 @@ RENEWAL_TICKS: Final = SUBSCRIPTION_TICKS // 3
 
 
 class CommitSubscriber:
-    """A follower's subscription to commits. All methods but ``expect_commits`` need the lock."""
+    """Asks the leader to tell this follower of each commit at once, while a client waits for that.
+
+    All methods but ``expect_commits`` need the node's lock.
+    """
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._now_ticks = 0
         self._wanted_until_ticks = 0
-        self._due_ticks = 0  # when the leader has to be told again
+        self._due_ticks = 0  # when the subscription must be sent to the leader again
 
     def expect_commits(self) -> bool:
-        """Record that a client waits for commits. Return True if a subscription may be due."""
+        """Record that a client of this node waits for new commits.
+
+        Return True if a subscription may have to be sent to the leader now.
+        """
         self._wanted_until_ticks = self._now_ticks + RENEWAL_TICKS
         return self._due_ticks <= self._now_ticks and not self._core.is_serving_leader
 
     @property
     def is_wanted(self) -> bool:
-        """Whether a client of this node has recently waited for commits."""
+        """Whether a client of this node has recently waited for new commits."""
         return self._now_ticks < self._wanted_until_ticks
 
     def tick(self, ticks: int) -> None:
@@ -46,7 +52,7 @@ class CommitSubscriber:
         self._now_ticks += ticks
 
     def resync(self) -> None:
-        """Make the subscription due again, because the leader or the connection to it is new."""
+        """Have the subscription sent again, after a leader change or a reconnect to the leader."""
         self._due_ticks = 0
 
     def next_message(self) -> CommitSubscription | None:

@@ -49,7 +49,8 @@ class ReadIndexClient:
         self._number = last_number
         self._request: ReadIndexRequest | None = None  # the request in flight
         self._silent_ticks = 0  # ticks since the request was last sent
-        # Whether reads wait for a new request, and whether one of them needs a timestamp logged.
+        # Whether reads have arrived since the last ReadIndex request was made, and whether one of
+        # them needs the leader to append an entry with the current time first.
         self._is_request_due = self._needs_timestamp = False
 
     def register_read(self, *, needs_timestamp: bool = False) -> int:
@@ -59,19 +60,19 @@ class ReadIndexClient:
         return self._number + 1
 
     def tick(self, ticks: int) -> None:
-        """Advance the resend timer."""
+        """Count the time since the ReadIndex request was sent, to resend it if unanswered."""
         self._silent_ticks += ticks
 
     def next_request(self) -> ReadIndexRequest | None:
-        """The request to send or resend now, if any. The caller sends it at once."""
+        """Return the ReadIndex request that the caller must send or resend now, or None."""
         core = self._core
         if self._request is None:
-            # The term must be on disk first. The leader takes the request as proof that this server
-            # is in its term, and that must hold after a crash.
+            # Send no request before our term is on disk. The leader takes the request as proof that
+            # this server has left all earlier terms, and that must still hold after a crash.
             if not (self._is_request_due and core.is_term_durable):
                 return None
             leader_id = core.serving_id
-            # There is nobody to ask: no leader is known, or this node leads and can't serve yet.
+            # There is nobody to ask if no leader is known, or if this node is the leader itself.
             if leader_id is None or leader_id == core.member_id:
                 return None
             self._number += 1
@@ -85,16 +86,21 @@ class ReadIndexClient:
         return self._request
 
     def accept_reply(self, reply: ReadIndexReply) -> bool:
-        """If ``reply`` answers the request in flight, clear that and return True."""
+        """Return True if ``reply`` answers the ReadIndex request in flight, and so ends it."""
         request = self._request
         if request is None or (reply.term, reply.number) != (request.term, request.number):
             return False
         if request.term != self._core.term:
-            return False  # the term has just changed, and ``clear`` is about to be called
+            # The reply is from the previous term. The reads are about to be restarted in the new
+            # one.
+            return False
         self._request = None
         return True
 
     def clear(self) -> None:
-        """Reset after a change of term or leader. The driver restarts all reads."""
+        """Forget the request in flight after a change of term or leader.
+
+        The caller restarts all pending reads, which leads to a new request.
+        """
         self._request = None
         self._is_request_due = self._needs_timestamp = False

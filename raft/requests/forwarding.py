@@ -32,19 +32,24 @@ from raft.core.ready import Role
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import ForwardedBatch, PendingWrites
 
-# If the forwarded batches are not resolved this long after the last was sent, the follower resyncs.
+# If forwarded writes have not been applied this long after the last of them was sent, a message may
+# have been lost. The follower then asks the leader which writes it has accepted.
 RESYNC_TICKS: Final = 50
 # Batches in flight at a time, enough for a distant leader. Further writes accumulate.
 INFLIGHT_BATCHES_MAX: Final = 32
 
 
 class ForwardingState(Enum):
-    """The state of the forwarding stream, which determines what may be sent to the leader."""
+    """What a follower may send to the leader next, when it forwards writes.
 
-    OPEN = auto()  # batches may be sent
-    REFUSED = auto()  # a batch was rejected: send nothing until the next tick
-    RESYNC_DUE = auto()  # send a request for the last accepted number, to start a new stream
-    RESYNCING = auto()  # send nothing until the leader has answered that request
+    After a loss or a rejection it *resyncs*: it asks the leader which batch of writes was accepted
+    last, and continues from there.
+    """
+
+    OPEN = auto()  # batches of writes may be sent
+    REFUSED = auto()  # the leader rejected a batch; wait for the next tick, then resync
+    RESYNC_DUE = auto()  # the leader must be asked which batch it accepted last
+    RESYNCING = auto()  # the leader has been asked; send nothing until it answers
 
 
 class Forwarder:
@@ -55,27 +60,32 @@ class Forwarder:
         self._core = core
         self._writes = writes
         self._boot = boot
-        self._term = 0  # the term in which the batches are numbered
-        self._number = 0  # the number of the last batch
+        self._term = 0  # the term of the last forwarded batch; numbering restarts in each term
+        self._number = 0  # the sequence number of the last forwarded batch of writes
         self._stream = 0
         self._state = ForwardingState.OPEN
-        self._has_no_space = False  # whether the leader rejected the last batch for disk space
-        self._silent_ticks = 0  # ticks since the last batch was sent or a resync began
+        self._has_no_space = False  # whether the leader rejected a batch because its disk is full
+        self._silent_ticks = 0  # ticks since a batch was last sent, or ``resync`` was called
 
     @property
     def is_open(self) -> bool:
-        """Whether the leader accepts batches, as far as this node knows."""
+        """Whether writes may be forwarded: no lost or rejected batch is being recovered from."""
         return self._state is ForwardingState.OPEN or self._term != self._core.term
 
     def tick(self, ticks: int) -> None:
-        """Advance the timer, and resync after a rejection or a timeout."""
+        """Advance the timer, and call ``resync`` if a batch was rejected or may have been lost."""
         self._silent_ticks += ticks
         waits = self._state is not ForwardingState.OPEN or self._writes.forwarded_count
         if self._state is ForwardingState.REFUSED or (waits and self._silent_ticks >= RESYNC_TICKS):
             self.resync()
 
     def resync(self) -> None:
-        """Start a new stream, because a batch may have been lost or was rejected."""
+        """Stop forwarding, and ask the leader which batch it accepted last.
+
+        Call this when a batch may have been lost or was rejected. The request carries a new stream
+        number, and the leader ignores all batches with an older one from then on. So its answer is
+        final.
+        """
         self._close(ForwardingState.RESYNC_DUE)
         self._silent_ticks = 0
 
@@ -91,7 +101,11 @@ class Forwarder:
         return bool(self._writes.queued) or not is_in_sync
 
     def next_messages(self) -> Sequence[Proposal]:
-        """The proposals to send to the leader now. The caller sends them at once."""
+        """Return the messages to send to the leader now. The caller must send them at once.
+
+        They are batches of queued writes, or the request for the last batch that the leader
+        accepted.
+        """
         core, writes = self._core, self._writes
         if core.serving_id is None or core.role is Role.LEADER:
             return ()
@@ -125,7 +139,11 @@ class Forwarder:
         return Proposal(*ids, self._boot, self._stream, number, commands, admitted_index)
 
     def on_reply(self, reply: ProposalReply) -> Sequence[PendingRequest]:
-        """Handle the leader's reply. Returns the writes that fail because of it."""
+        """Handle the leader's rejection of a batch, or its answer to which batch it accepted last.
+
+        The writes of later batches are queued again. If the leader's disk is full, all queued
+        writes fail instead, and are returned.
+        """
         if (reply.term, reply.boot, reply.stream) != (self._term, self._boot, self._stream):
             return ()
         if self._state is ForwardingState.OPEN:
@@ -149,15 +167,19 @@ class ProposalReceiver:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._term = 0
-        # For each follower's boot id: its current stream, and the last batch number accepted.
+        # For each follower process, by boot id: the newest stream number that it has used, and the
+        # number of the last batch accepted from it. A follower starts a new stream after a lost
+        # message.
         self._accepted: dict[int, tuple[int, int]] = {}
 
     def receive(
         self, proposal: Proposal, propose: Callable[[bytes, Sequence[bytes]], object]
     ) -> ProposalReply | None:
-        """Propose ``proposal`` if it is next in its stream. Returns the reply to send, if any.
+        """Append a follower's batch of commands, if it is the next in that follower's numbering.
 
-        ``propose(mark, commands)`` appends them to the log, or raises RaftError if it can't now.
+        Return a reply only if the batch was rejected, or if the follower has asked which batch was
+        accepted last. ``propose(mark, commands)`` appends a MARK entry with the data ``mark`` and
+        then the commands, or raises RaftError if it can't now.
         """
         if self._core.role is not Role.LEADER or proposal.term != self._core.term:
             return None
@@ -185,5 +207,9 @@ class ProposalReceiver:
 
 
 def encode_origin_entry(boot: int, number: int) -> bytes:
-    """The data of the MARK entry that precedes a forwarded batch."""
+    """Return the data of the MARK entry that precedes a follower's batch of commands in the log.
+
+    It holds the follower's boot id and the batch's number, by which the follower recognizes its
+    batch.
+    """
     return boot.to_bytes(8, "big") + number.to_bytes(8, "big")

@@ -15,12 +15,12 @@ from raft.util.aliases import REQUEST_FIELDS, alias_fields
 
 
 class PendingRequest:
-    """One batch of writes, or one read, in flight.
+    """One batch of writes, or one read, that waits for its outcome.
 
-    On completion ``on_done`` is called once, with no lock held. Then either ``error`` is set, or
-    the read may proceed, or ``results`` has the state machine's result for each write. There are no
-    results if an ``ack_before_apply`` write completed before it was applied (see
-    ``RaftNode.propose_later``).
+    On completion ``on_done`` is called once, with no lock held. If the request has failed,
+    ``error`` is set. Otherwise a read may proceed, and a write has the state machine's result for
+    each command in ``results``. That list is empty if the write was acknowledged before it was
+    applied (``ack_before_apply`` in ``RaftNode.propose_later``).
     """
 
     __slots__ = (
@@ -62,22 +62,28 @@ class PendingRequest:
         self.term = term
         self.deadline_s = deadline_s
         self.on_done = on_done
-        # One command for each log entry. Long commands are replaced by their chunk entries.
+        # The data of the log entries to append, one item for each. A long command is replaced here
+        # by the CHUNK entries that stand for it.
         self.commands = commands
-        # If True, the request may go to another leader and survives a leader change. If False, it
-        # fails unless this node leads throughout.
+        # If True, the request may be served through another node that leads, and it survives a
+        # leader change. If False, it fails unless this node leads until it completes.
         self.forward_to_leader = forward_to_leader
-        # A write has no timestamp yet, or a read needs the leader to log one first.
+        # For a write: the commands must be given the current time when they are appended. For a
+        # read: the leader must first append an entry with the current time.
         self.needs_timestamp = needs_timestamp
-        self.admitted_index = admitted_index  # for a write: see ``RaftNode.reject_older_than``
+        # For a write: the applied index at which the caller checked it, for example for
+        # permissions. See ``RaftNode.reject_older_than``.
+        self.admitted_index = admitted_index
         # For a write: the log indexes of its first unapplied entry and of its last entry. For a
-        # read: next_index is 0, and last_index must be applied before the read is answered.
+        # read, next_index stays 0, and last_index is the read index, which must be applied before
+        # the read is answered.
         self.next_index = self.last_index = 0
-        # The heartbeat round that a read waits for, or on a follower the number of the ReadIndex
-        # request. It is 0 if the read waits for neither.
+        # For a read on the leader: the number of the heartbeat round that a majority must answer
+        # first. On a follower: the number of the ReadIndex request that the leader must answer
+        # first. It is 0 if the read needs no such answer.
         self.read_round = 0
-        # For a read on a follower: the cluster time from the leader's reply. None on the leader,
-        # which uses its own clock.
+        # For a read on a follower: the leader's time, from its ReadIndex reply, which decides what
+        # has expired. None on the leader, which uses its own clock.
         self.cluster_ms: int | None = None
         # These options of a write are explained in ``RaftNode.propose_later``.
         self.ack_before_apply = self.preserve_order = False
@@ -116,8 +122,8 @@ def wait_for(begin: Callable[[Callable[[PendingRequest], None]], None]) -> Pendi
         try:
             raise pending.error
         finally:
-            # Break the reference cycle through the traceback, which would keep the commands in
-            # memory.
+            # The error's traceback refers to this frame, and so to ``pending``, which refers to the
+            # error. Break that cycle, or it would keep the commands in memory.
             del pending
     return pending
 

@@ -33,7 +33,8 @@ from raft.core.errors import AskAgainError, OutcomeUnknownError, OutdatedError, 
 from raft.core.limits import APPEND_BYTES_MAX
 from raft.requests.pending import PendingRequest, with_error
 
-# The error text for a write whose entries a snapshot may have replaced (rule 3).
+# The error text for a write whose entries may be covered by a snapshot that this node has
+# installed. A snapshot does not show whether the write was executed.
 HIDDEN_BY_SNAPSHOT: Final = "a snapshot replaced the log here; the write may have been applied"
 
 
@@ -56,8 +57,8 @@ class PendingWrites:
         self.queued: deque[PendingRequest] = deque()
         self.queued_bytes = 0
         self._forwarded: deque[ForwardedBatch] = deque()
-        # Ordered by term, then by log index. A later term may overwrite entries, so its index may
-        # be lower.
+        # The writes whose log indexes are known, ordered by term and then by index. The indexes
+        # alone need not ascend, because a later leader may overwrite an earlier one's entries.
         self._appended: deque[PendingRequest] = deque()
 
     @property
@@ -87,11 +88,11 @@ class PendingWrites:
         """Dequeue the oldest write."""
         pending = self.queued.popleft()
         self.queued_bytes -= pending.size_bytes
-        pending.needs_timestamp = True  # its timestamp is stale by now
+        pending.needs_timestamp = True  # the write has waited, so it gets a fresh timestamp
         return pending
 
     def take_batch(self) -> Sequence[PendingRequest]:
-        """Dequeue as many writes as fit into one forwarded batch."""
+        """Dequeue as many writes as fit into one message to the leader, but at least one."""
         taken = [self.take_first()]
         size_bytes = taken[0].size_bytes
         while self.queued and size_bytes + self.queued[0].size_bytes <= APPEND_BYTES_MAX:
@@ -103,24 +104,27 @@ class PendingWrites:
         """Record that the write's unapplied commands are in the log from ``index`` on, in ``term``."""
         pending.next_index, pending.last_index = index, index + len(pending.commands) - 1
         pending.term = term
-        # Keep the list ordered by term. The write usually goes last. But this node may have become
-        # leader and appended writes before it learned where an earlier leader put its forwarded
-        # ones.
+        # Keep the list ordered by term. The write usually goes last. The exception is a write that
+        # was forwarded to an earlier leader, if its log index becomes known only after this node
+        # has been elected and has appended newer writes.
         position = len(self._appended)
         while position and self._appended[position - 1].term > term:
             position -= 1
         self._appended.insert(position, pending)
 
     def record_forwarded(self, batch: ForwardedBatch) -> None:
-        """Record that ``batch`` is in flight to a leader."""
+        """Record that the writes in ``batch`` have been sent to the leader."""
         for pending in batch.writes:
-            # A forwarded write can't be acknowledged early, because this node's disk does not prove
-            # that the leader has it.
+            # Never acknowledge a forwarded write before it is applied. An early acknowledgement
+            # requires the write to be on the leader's disk, and this node can't tell that.
             pending.ack_before_apply = False
         self._forwarded.append(batch)
 
     def requeue_unaccepted(self, term: int, accepted: int) -> None:
-        """Requeue the batches after ``accepted``, which this term's leader will never accept."""
+        """Requeue the forwarded writes that the leader of ``term`` will never accept.
+
+        ``accepted`` is the number of the last batch that it did accept.
+        """
         while (
             self._forwarded
             and self._forwarded[-1].term == term
@@ -135,7 +139,9 @@ class PendingWrites:
     ) -> list[PendingRequest]:
         """Match applied entries to this node's writes, and return the writes that are complete.
 
-        ``boot`` is this process's boot id. The MARK entries of its forwarded batches begin with it.
+        The leader puts a MARK entry before each batch that a follower has forwarded. This node
+        recognizes its own batches by ``boot``, the random id of this process, with which their MARK
+        entries begin.
         """
         done: list[PendingRequest] = []
         placed = self._appended
@@ -154,11 +160,16 @@ class PendingWrites:
         return done
 
     def _requeue_lost(self, term: int) -> None:
-        """Requeue the writes given to leaders before ``term``: they can no longer be applied."""
+        """Queue the writes again that were given to leaders of terms before ``term``.
+
+        Call this when an entry of ``term`` is applied. Terms never decrease along the log, so those
+        writes can't appear in it any more.
+        """
         lost: list[PendingRequest] = []
         while self._appended and self._appended[0].term < term:
             lost.append(self._appended.popleft())
-            # The write's first entries may have been applied. Requeue only the remaining commands.
+            # The write's first commands may have been applied already. Queue only the remaining
+            # ones.
             count = lost[-1].last_index - lost[-1].next_index + 1
             lost[-1].commands = lost[-1].commands[-count:]
         while self._forwarded and self._forwarded[0].term < term:
@@ -166,9 +177,12 @@ class PendingWrites:
         self.requeue(*lost)
 
     def _on_own_origin_entry(self, mark: Entry, number: int) -> None:
-        """Record the log indexes of the forwarded batch that follows ``mark``."""
+        """Record the log indexes of the writes that this node forwarded as batch ``number``.
+
+        ``mark`` is the entry that the leader has put directly before those writes.
+        """
         if not self._forwarded or self._forwarded[0][:2] != (mark.term, number):
-            return  # the batch has already failed with OutcomeUnknownError
+            return  # the batch is no longer tracked: its writes have failed, as by a timeout
         index = mark.index + 1
         for pending in self._forwarded.popleft().writes:
             self.record_appended(pending, index, mark.term)
@@ -186,10 +200,14 @@ class PendingWrites:
         return done
 
     def on_durable(self, stable_index: int) -> list[PendingRequest]:
-        """Complete the ``ack_before_apply`` writes that are now on this node's disk."""
+        """Remove and return the writes that may be acknowledged now that they are on our disk.
+
+        Those are the writes with ``ack_before_apply``, up to ``stable_index``.
+        """
         done = [p for p in self._appended if p.ack_before_apply and p.last_index <= stable_index]
         for pending in done:
-            # Only some of the entries may be applied so far. Return no results instead of a part.
+            # Some of the write's commands may have been applied and others not. Report no results
+            # at all instead of an incomplete list.
             pending.results.clear()
         if done:
             self._appended = deque(
@@ -202,7 +220,8 @@ class PendingWrites:
     ) -> list[PendingRequest]:
         """Fail the writes that are past their deadline, and return them.
 
-        Writes that a leader may have get ``error``. Writes still in the queue get ``unsent_error``.
+        A write that was appended or forwarded gets ``error``, because it may still be executed. A
+        write that is still in the queue gets ``unsent_error``.
         """
         late: list[PendingRequest] = []
         while self._appended and self._appended[0].deadline_s <= now_s:
@@ -212,7 +231,10 @@ class PendingWrites:
         return with_error(late, error) + self.reject_queued(unsent_error, now_s)
 
     def reject_queued(self, error: RaftError, now_s: float) -> list[PendingRequest]:
-        """Fail the queued writes whose deadline is at or before ``now_s``, with a definite error."""
+        """Fail and return the queued writes whose deadline is at or before ``now_s``.
+
+        They get ``error``, unless some of their commands were already executed.
+        """
         refused: list[PendingRequest] = []
         while self.queued and self.queued[0].deadline_s <= now_s:
             refused.append(self.take_first())
@@ -237,7 +259,11 @@ class PendingWrites:
             self.queued_bytes -= pending.size_bytes
 
     def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
-        """Fail the queued writes whose ``admitted_index`` is below this one."""
+        """Fail and return the queued writes that their callers checked against too old a state.
+
+        Those are the writes that were checked before ``admitted_index`` was applied. They get
+        OutdatedError: see ``RaftNode.reject_older_than``.
+        """
         outdated = [pending for pending in self.queued if pending.admitted_index < admitted_index]
         if not outdated:
             return []
@@ -245,9 +271,10 @@ class PendingWrites:
         return _with_definite_error(outdated, OutdatedError("the state has changed; try again"))
 
     def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
-        """Fail the queued writes whose ``only_in_term`` is set and differs from ``led_term``.
+        """Fail and return the queued writes that are tied to a term which this node does not lead.
 
-        ``led_term`` is the term that this node leads, or 0 if it does not lead.
+        A write is restricted by its ``only_in_term``. ``led_term`` is the term that this node
+        leads, or 0 if it does not lead.
         """
         others = [pending for pending in self.queued if pending.only_in_term not in (0, led_term)]
         self._remove(others)
@@ -266,7 +293,8 @@ class PendingWrites:
                 p for p in self._appended if p.forward_to_leader or p.last_index <= committed_index
             )
         for pending in self._appended:
-            # Another leader may replace what is on this node's disk.
+            # Stop acknowledging writes as soon as they are on this node's disk, because the next
+            # leader may overwrite those entries.
             pending.ack_before_apply = False
         return with_error(failed, error)
 
@@ -279,7 +307,10 @@ class PendingWrites:
 
 
 def _with_definite_error(writes: list[PendingRequest], error: RaftError) -> list[PendingRequest]:
-    """Set ``error`` on each write; OutcomeUnknownError if some of its commands were executed."""
+    """Set ``error``, which says that nothing was executed, on each write, and return the writes.
+
+    A write of which some commands were already executed gets OutcomeUnknownError instead.
+    """
     for pending in writes:
         pending.error = error if not pending.results else OutcomeUnknownError(str(error))
     return writes

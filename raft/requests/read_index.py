@@ -30,17 +30,25 @@ from raft.requests.pending import PendingRequest
 
 
 class PendingReads:
-    """All reads that wait to be answered. Guarded by the node's lock."""
+    """The reads that wait for their read index to be confirmed or applied.
+
+    Guarded by the node's lock.
+    """
 
     def __init__(self) -> None:
         self.waiting: list[PendingRequest] = []
-        # The arguments of the last ``take_ready``. Calling it again with the same ones would find
-        # nothing, so the scan is skipped. Adding a read with a ``read_round`` does not change that:
-        # on a leader its round is not confirmed yet, and on a follower no round is ever confirmed.
+        # The confirmed heartbeat round and the applied index at the last ``take_ready``. Until one
+        # of them changes, no further read can become ready, so the scan is skipped. ``add`` resets
+        # this only for a read with no ``read_round``. Any other new read still has to wait for an
+        # answer from the followers or the leader.
         self._last_checked: tuple[int, int] | None = None
 
     def add(self, reader: PendingRequest) -> None:
-        """Add a read that waits until its ``read_round`` is confirmed and ``last_index`` applied."""
+        """Add a read, which waits until its ``last_index`` is applied.
+
+        If it has a ``read_round``, it also waits until a majority has answered that heartbeat
+        round.
+        """
         self.waiting.append(reader)
         if not reader.read_round:
             self._last_checked = None
@@ -67,15 +75,16 @@ class PendingReads:
 
 
 class Lease:
-    """The time for which this leader may answer reads without a round (thesis 6.4.1).
+    """The time for which this leader may answer reads without asking its followers (thesis 6.4.1).
 
-    The lease runs from the start of a heartbeat round that a majority has answered, not from the
-    arrival of the answers.
+    The lease begins when heartbeats are sent that a majority then answers, and not when the answers
+    arrive.
 
-    When a leader seems dead, its followers elect another one without waiting for the timeout. The
-    old lease may then still be valid. So a new leader answers nothing for one election timeout.
+    When a leader seems dead, its followers elect another one without waiting for the election
+    timeout. The old leader's lease may then still be valid. So a new leader answers nothing for one
+    election timeout.
 
-    The driver calls this class with its lock held. If leases are disabled, no lease is ever valid.
+    The caller holds the node's lock. If leases are disabled, no lease is ever valid.
     """
 
     # The lease lasts this share of the minimum election timeout. The rest is a margin for clocks
@@ -88,13 +97,14 @@ class Lease:
         self.is_enabled = enabled
         self._election_timeout_min_s = election_timeout_min_s
         self._clock = clock
-        self._noted_round = 0  # the newest round that was added to _started
-        self._started: deque[tuple[int, float]] = deque()  # (round, start time), if unconfirmed
+        self._noted_round = 0  # the newest heartbeat round whose start time was recorded
+        # (round, start time) for each heartbeat round that a majority has not answered yet.
+        self._started: deque[tuple[int, float]] = deque()
         self._valid_until_s = 0.0
         self._wait_until_s = 0.0
 
     def on_new_leader(self) -> None:
-        """Invalidate the lease, and start waiting out the previous leader's."""
+        """Invalidate this node's lease, and start waiting for the previous leader's to expire."""
         self._started.clear()
         self._noted_round = 0
         self._valid_until_s = 0.0
@@ -122,11 +132,11 @@ class Lease:
         return self.is_enabled and self._clock() < self._valid_until_s
 
     def must_wait(self) -> bool:
-        """Whether the previous leader's lease may still be valid."""
+        """Whether a new leader must not serve yet, because the previous leader's lease may last."""
         return self.is_enabled and self._clock() < self._wait_until_s
 
     def just_ended(self) -> bool:
-        """True once, when the wait for the old lease is over."""
+        """Return True on the first call after the previous leader's lease has expired."""
         if self._wait_until_s == 0.0 or self.must_wait():
             return False
         self._wait_until_s = 0.0

@@ -1,8 +1,9 @@
 """Routes this node's reads and writes, whichever node leads, and completes them.
 
 ``raft/requests/pending_writes.py`` tracks the writes, ``raft/requests/read_index.py`` the reads.
-This module routes them: into this leader's log, to a remote leader, or to a heartbeat round. It
-also accepts the proposals that followers forward to this leader.
+This module routes them. On the leader, a write goes into the log, and a read waits for a round of
+heartbeats. On a follower, a write is forwarded to the leader, and a read asks the leader for its
+read index. The leader also accepts here the writes that followers forward to it.
 
 A request with ``forward_to_leader`` survives a leader change: a read restarts, and a write can go
 to the next leader if it was definitely not executed. Other requests fail.
@@ -53,12 +54,13 @@ from raft.transport.links import PeerLinks
 from raft.util.clock import Clock
 
 # A node counts as far behind with this many committed entries still to apply. Applying them takes
-# 0.2 s if each is one small command, and seconds if they are batches.
+# 0.2 s if each holds one small command, and seconds if each holds many commands.
 APPLY_LAG_MAX: Final = 20_000
 FORWARDING_LAG_TICKS_MAX: Final = 30
 # A request's deadline grows with its size, assuming this rate for the trip to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
-# The read_round of a read that this leader could not start yet. No round has this number.
+# The ``read_round`` of a read that this leader can't serve yet, for example just after its
+# election. No heartbeat round reaches this number, so the read waits until ``tick`` restarts it.
 _NOT_BEGUN: Final = sys.maxsize
 
 
@@ -89,9 +91,9 @@ class RequestTracker:
         wake: Callable[[], None],
         clock: Clock,
     ) -> None:
-        """Completed requests are queued in ``callbacks``, and ``wake`` wakes raft-loop.
+        """The tracker appends the callbacks of completed requests to ``callbacks``.
 
-        That thread then runs the callbacks without the lock.
+        It then calls ``wake`` to wake the event loop, which runs them without the node's lock.
         """
         self._config = config
         self._core = core
@@ -106,7 +108,7 @@ class RequestTracker:
         self._wake = wake
         self._clock = clock
         self._is_closed = False
-        self._has_had_requests = False  # since ``take_has_requests``
+        self._has_had_requests = False  # whether a request came since ``take_has_requests``
         self._leaderless_since_s: float | None = clock.now_s()  # None while a leader is known
         self.reads = PendingReads()
         rng = random.Random(boot_id)
@@ -115,13 +117,19 @@ class RequestTracker:
         self._chunked_writes = ChunkedWrites(
             core.config, rng, self._write_unchunked, self.deadline_s
         )
-        self.min_admitted_index = 0  # see ``RaftNode.reject_older_than``
-        # The last index that may hold a command which causes later commands to be refused.
+        # Writes that their callers checked before this index was applied are rejected as outdated.
+        # See ``RaftNode.reject_older_than``.
+        self.min_admitted_index = 0
+        # The log may hold a command up to this index that makes the state machine refuse later
+        # commands (``StateMachine.may_refuse_others``). Until it is applied, no write is
+        # acknowledged early.
         self._refusing_index = 0
         # Applied writes that can't be acknowledged until the previous leader's lease has expired.
         self._held_for_lease: list[PendingRequest] = []
         self.forwarder = Forwarder(core, self.writes, int(boot_id, 16))
-        self._boot = bytes.fromhex(boot_id)  # the prefix of this node's MARK entries
+        # This process's random id. The leader puts it into the MARK entry before each batch of
+        # writes that this node forwards.
+        self._boot = bytes.fromhex(boot_id)
         self._proposal_receiver = ProposalReceiver(core)
         self.proposals: deque[Proposal] = deque()  # forwarded by followers, not yet appended
         self.forwarded_bytes = 0  # the total size of the commands accepted from followers
@@ -139,22 +147,25 @@ class RequestTracker:
 
     @property
     def is_refusing(self) -> bool:
-        """Whether requests are refused because this follower's log has stalled. Needs no lock."""
+        """Whether this follower refuses requests because it can't keep up with a live leader.
+
+        This needs no lock.
+        """
         return self._config.refuse_when_stalled and self._core.is_log_stalled
 
     @property
     def has_requests(self) -> bool:
-        """Whether a request is pending, or has come since the last ``take_has_requests``."""
+        """Whether a request is pending, or has arrived since the last ``take_has_requests``."""
         return self._has_had_requests or not self.is_empty
 
     def take_has_requests(self) -> bool:
-        """Return ``has_requests``, and start a new period of observation."""
+        """Return whether a request is pending or has arrived since the last call of this method."""
         has_requests, self._has_had_requests = self.has_requests, False
         return has_requests
 
     @property
     def leaderless_s(self) -> float:
-        """For how long no leader has been known; 0 if one is."""
+        """For how many seconds this node has known no leader that serves; 0 if it knows one."""
         since_s = self._leaderless_since_s
         return 0.0 if since_s is None else self._clock.now_s() - since_s
 
@@ -173,11 +184,13 @@ class RequestTracker:
             self._leaderless_since_s = self._clock.now_s()
         self.leader_disk_space = DiskSpace.PLENTY
         self.commit_subscriber.resync()
-        # Other leaders may have appended commands that cause later ones to be refused.
+        # This node has not inspected the entries of other leaders. Any of them may make the state
+        # machine refuse later commands, so acknowledge no write early until they are all applied.
         self._refusing_index = self._core.log.last_index
         if has_stepped_down:
-            # Use the commit index from when this node stepped down. The current one may come from
-            # the next leader, and cover entries that replaced ours.
+            # Only writes that were committed when this node stepped down are safe. So use the
+            # commit index from that moment. The current one may come from the next leader, whose
+            # entries may have replaced ours at the same indexes.
             lost = OutcomeUnknownError("this node lost the leadership")
             self._finish_failed(self.writes.on_step_down(self._core.led_commit_index, lost))
         for pending in self._chunked_writes.take_all():
@@ -186,17 +199,25 @@ class RequestTracker:
                 self.writes.add(pending)
             else:
                 self._finish_failed(with_error([pending], self._core.not_leader_error()))
-        # Reads with ``forward_to_leader`` restart under the new leader. The others fail.
+        # Restart the reads that have ``forward_to_leader`` under the new leader. Fail the other
+        # reads.
         self.read_index_client.clear()
         self._restart_reads(self.reads.take())
 
     def on_new_leader_link(self) -> None:
-        """Resync the forwarded writes and the subscription after a reconnect to the leader."""
+        """Recover from messages that were lost when the connection to the leader broke.
+
+        Ask the leader which forwarded writes it has accepted, and send the subscription to commits
+        again.
+        """
         self.forwarder.resync()
         self.commit_subscriber.resync()
 
     def tick(self, ticks: int, now_s: float) -> None:
-        """Time out overdue requests, and retry unanswered ones."""
+        """Fail the requests that are past their deadline, and advance the timers for resending.
+
+        A leader also has the chunks of stalled long writes discarded.
+        """
         self.read_index_client.tick(ticks)
         self.forwarder.tick(ticks)
         self.commit_subscriber.tick(ticks)
@@ -205,7 +226,9 @@ class RequestTracker:
         leads = self._core.role is Role.LEADER
         begun = self._machine.parts.progress() if leads else {}
         if drops := self._chunked_writes.abort_markers_for_stalled(begun, ticks):
-            with suppress(RaftError):  # if the proposal fails, the drops become due again later
+            # If this proposal fails, the stalled writes will time out again, and it is repeated
+            # then.
+            with suppress(RaftError):
                 self._core.propose(drops)
         text = "no majority has confirmed it in time"
         # On a follower, a request that times out gets an error that redirects it to the leader.
@@ -223,9 +246,9 @@ class RequestTracker:
         """Complete successful requests. Their ``on_done`` callbacks run later, on raft-loop."""
         core = self._core
         for pending in done:
-            # A read is answered from this node's state, so role and term must be the same as when
-            # it began. They are, because any such change fails or restarts all reads under the same
-            # lock.
+            # A read is valid only if this node has the same role and term as when the read began.
+            # That always holds here, because any change of role or term fails or restarts all
+            # pending reads before the lock is released.
             is_read = pending.next_index == 0
             assert not is_read or (core.role is Role.LEADER) == (pending.cluster_ms is None)
             assert not is_read or pending.term == core.term
@@ -261,10 +284,11 @@ class RequestTracker:
             raise NoLeaderError("the last leader's lease has not run out; try again")
 
     def _check_can_serve(self) -> None:
-        """Raise NotLeaderError or NoLeaderError if this node can answer nobody, whoever leads."""
+        """Raise NotLeaderError or NoLeaderError if this node can't serve, even via a leader."""
         if self._is_closed:
             raise NoLeaderError("the node is stopping")
-        # A halted node or a witness has no up-to-date state to answer from.
+        # These nodes have no correct, current state to answer from: one whose state differs from
+        # the majority's, one that is too old to apply the log, and a witness.
         if self._hash_check.halt_reason or self._applier.halt_reason or self._core.is_witness:
             raise self._core.not_leader_error()
         if self.is_refusing:
@@ -272,12 +296,14 @@ class RequestTracker:
 
     def deadline_s(self, size_bytes: int = 0) -> float:
         """The deadline for a request that starts now and writes ``size_bytes``."""
-        # Two election timeouts leave a forwarded request time for an election. A leader without a
-        # majority steps down much sooner, so its own requests reach the deadline only if a disk
-        # hangs.
+        # Allow two election timeouts, so that a forwarded request can outlast an election. On a
+        # leader, a request reaches this deadline only if a disk hangs, because a leader without a
+        # majority steps down much sooner.
         now_s, timeout_s = self._clock.now_s(), 2 * self._config.election_timeout_max_s
         if self._leaderless_since_s is not None:
-            # A request that arrives late in an outage need not wait as long as the first.
+            # While there is no leader, count the timeout from the start of the outage, so that
+            # requests fail quickly in a long one. But give each request at least a tenth of the
+            # timeout.
             timeout_s = max(timeout_s / 10, self._leaderless_since_s + timeout_s - now_s)
         return now_s + timeout_s + size_bytes / SLOW_BYTES_PER_S
 
@@ -297,7 +323,7 @@ class RequestTracker:
             self._write_unchunked(pending)
 
     def _write_unchunked(self, pending: PendingRequest) -> None:
-        """Like ``write``, with each command as one entry."""
+        """Append a write to the log or queue it for a leader, without splitting it into chunks."""
         is_next = not (pending.forward_to_leader and self.writes.queued)
         if (
             self._core.role is Role.LEADER
@@ -330,11 +356,11 @@ class RequestTracker:
 
     @property
     def _may_forward(self) -> bool:
-        """Whether this follower's writes may leave for the leader now."""
+        """Whether this follower may forward its queued writes to the leader now."""
         core = self._core
-        # A node that is far behind in applying would answer late, so its writes stay queued until
-        # it has caught up. They also stay queued if its log may have stalled, because a write that
-        # was never forwarded can still fail with a definite error.
+        # Keep the writes queued if this node is far behind in applying, because it could not answer
+        # them until it has caught up. Also keep them if its log seems to have stopped advancing. If
+        # it then has to fail them, it can say that they were definitely not executed.
         is_behind = core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
         is_lagging = core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
         return core.is_term_durable and not (is_behind or is_lagging)
@@ -342,10 +368,10 @@ class RequestTracker:
     def writable_leader(self) -> WritableLeader | None:
         """Return the leader that a write would go to now, or None if the write would have to wait.
 
-        The leader may be this node. This is for requests that the application sends to the leader
-        itself. Call it periodically while such requests wait, because each call counts as activity
-        that keeps the failure detector running. Raises NotLeaderError or NoLeaderError if a write
-        would be refused.
+        The leader may be this node. The application uses this when it sends requests to the leader
+        by its own messages. It should repeat the call while such requests wait, because the failure
+        detector pings the leader only while it sees activity. Raises NotLeaderError or
+        NoLeaderError if a write would be refused.
         """
         core, self._has_had_requests = self._core, True
         self._check_can_serve()
@@ -368,14 +394,21 @@ class RequestTracker:
             self._track_refusing_commands(commands)
 
     def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
-        """Whether neither the state nor an unapplied entry can cause ``commands`` to be refused."""
-        # Check the applied index before the state. Once an entry counts as applied, the state is
-        # sure to reflect it.
+        """Whether the state machine is sure to accept ``commands`` when it applies them.
+
+        Only then may they be acknowledged early. Neither the present state nor an entry that is
+        still to be applied may lead it to refuse them.
+        """
+        # Read the applied index before asking the state machine. In the other order, an entry that
+        # makes it refuse commands could be applied in between, and both checks would miss it.
         is_applied = self._applier.applied_index >= self._refusing_index
         return is_applied and not any(map(self._machine.may_refuse, commands))
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
-        """Note the last index if the new ``commands`` may cause later ones to be refused."""
+        """Note the index of the new commands if they may make the state machine refuse later ones.
+
+        No write is acknowledged early until that index is applied.
+        """
         if any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
 
@@ -388,16 +421,17 @@ class RequestTracker:
         )
 
     def broadcast_disk_space(self) -> None:
-        """Tell the followers the disk space available to writes, so they can refuse writes too."""
+        """Tell the followers if disk space is short, so that they can refuse writes too."""
         me, term = self._core.member_id, self._core.term
         self._links.put(
             DiskSpaceReport(me, member_id, term, self.disk_space) for member_id in self._links
         )
 
     def _check_writable(self, commands: Sequence[bytes] = ()) -> None:
-        """Raise an error unless this leader may append ``commands`` now.
+        """Raise a RaftError unless this node leads and may append ``commands`` now.
 
-        When the disk is full, only urgent commands are allowed.
+        When the disk is full, only commands for which ``StateMachine.is_urgent`` is true are
+        allowed.
         """
         self.check_leading()
         if self.disk_space is DiskSpace.NONE and not (
@@ -440,9 +474,9 @@ class RequestTracker:
             return
         while self.writes.queued and self._propose_first():
             pass
-        # Hold forwarded writes back while this leader is behind in applying. Followers answer their
-        # clients without waiting for the leader to apply, so its backlog would otherwise keep
-        # growing.
+        # Accept no writes from followers while this leader is behind in applying. A follower
+        # answers its clients as soon as it has applied their writes itself. So nothing else would
+        # slow those clients down, and the leader would fall further and further behind.
         while self.proposals and not self._core.log.is_applying_behind:
             proposal = self.proposals.popleft()
             if reply := self._proposal_receiver.receive(
@@ -463,7 +497,10 @@ class RequestTracker:
         return True
 
     def _append_forwarded(self, proposal: Proposal, mark: bytes, commands: Sequence[bytes]) -> None:
-        """Append what a follower has sent. Raises RaftError."""
+        """Append a follower's forwarded commands, after a MARK entry with the data ``mark``.
+
+        Raises RaftError if they can't be accepted now.
+        """
         self._check_writable(commands)
         if self._core.membership.get(proposal.sender) is None:
             raise NoLeaderError("the sender is not a member")
@@ -489,7 +526,9 @@ class RequestTracker:
         if self.reads.waiting:
             self.complete_ready_reads()
         if self.proposals:
-            self._wake()  # ``flush_writes`` may have held them until more was applied
+            # Wake the event loop, because ``flush_writes`` may have held back the followers' writes
+            # until this leader had applied more.
+            self._wake()
 
     def complete_applied_writes(self) -> None:
         """Acknowledge the applied writes, unless an earlier leader's lease may still be valid."""
@@ -505,15 +544,16 @@ class RequestTracker:
     # ---- Reads ---------------------------------------------------------------------------------
 
     def read(self, reader: PendingRequest, *, asked_by: MemberId | None = None) -> None:
-        """Start a read on this leader, for a client or for the follower ``asked_by``.
+        """Start a linearizable read on this leader, for a client or the follower ``asked_by``.
 
-        With ``needs_timestamp``, a timestamp is logged first. Raises NotLeaderError or
-        NoLeaderError, and with ``needs_timestamp`` also BusyError or NoSpaceError.
+        If the read has ``needs_timestamp``, an entry with the current time is appended first.
+        Raises NotLeaderError or NoLeaderError, and with ``needs_timestamp`` also BusyError or
+        NoSpaceError.
         """
         self._has_had_requests = True
         self.check_leading()
         core = self._core
-        reader.term = core.term  # it may have changed while the reader waited for the lock
+        reader.term = core.term  # the term may have changed while the caller waited for the lock
         if reader.needs_timestamp:
             reader.last_index = self._propose_timestamp()
         # With asynchronous replication, a write may be acknowledged before it is committed. A read
@@ -522,8 +562,9 @@ class RequestTracker:
         reader.last_index = max(reader.last_index, least)
         if asked_by is not None:
             core.leadership.await_commit(asked_by, reader.last_index)
-        # No heartbeat round is needed if this leader and the asking follower are a majority. See
-        # rule 2 in raft/requests/follower_reads.py.
+        # Confirm the leadership with a round of heartbeats, unless the lease is valid, or this
+        # leader and the asking follower are a majority. In that case a newer leader would have
+        # needed the vote of one of the two. See rule 2 in raft/requests/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
@@ -531,7 +572,10 @@ class RequestTracker:
         self.reads.add(reader)
 
     def _propose_timestamp(self) -> int:
-        """Append a timestamp command, and return its index."""
+        """Append a command that only records the current time, and return its index.
+
+        Return 0 if the state machine does not use time.
+        """
         if not self._cluster_clock.is_synchronized:
             raise NoLeaderError("the leader has yet to apply its log; try again")
         self._check_writable()
@@ -541,8 +585,10 @@ class RequestTracker:
     def start_linearizable_read(self, reader: PendingRequest) -> None:
         """Start or restart a read: locally on the leader, or by a ReadIndex request on a follower.
 
-        Raises NotLeaderError if only the leader can serve it. On the leader, raises like ``read``,
-        except for NoLeaderError: the read then waits until some node can serve it.
+        Raises NotLeaderError if the leader is too old to answer ReadIndex requests, and
+        NotLeaderError or NoLeaderError if this node can't serve at all. On the leader it may also
+        raise BusyError or NoSpaceError, like ``read``. If this node leads but can't serve yet, the
+        read waits.
         """
         core, self._has_had_requests = self._core, True
         self._check_can_serve()
@@ -587,7 +633,7 @@ class RequestTracker:
             self._links.put([request])
 
     def complete_ready_reads(self) -> None:
-        """Complete the reads whose round is confirmed and whose index is applied."""
+        """Complete the reads whose read index is confirmed and applied."""
         if self.reads.waiting:
             confirmed_round = self._core.leadership.confirmed_round
             self.finish(self.reads.take_ready(confirmed_round, self._applier.applied_index))
