@@ -1,8 +1,9 @@
 """Applies committed entries to the state machine, on one thread at a time.
 
-The thread ``raft-loop`` applies quick entries inline. Slow work goes to the thread
-``raft-applier``: large entries, entries that must be read from disk, and everything after them
-until it has caught up. The event loop must stay responsive, or peers would be presumed dead.
+The event loop (the thread ``raft-loop``) applies quick entries itself. It must stay responsive,
+because it also reads the peers' messages, and a peer that seems silent is presumed dead. So the
+thread ``raft-applier`` takes over at a large or slow entry, or at one that must be read from disk.
+That thread then applies all further entries until it has caught up with the commit index.
 """
 
 from __future__ import annotations
@@ -44,10 +45,12 @@ class Applier:
         on_halt: Callable[[str], None],
         on_save_overdue: Callable[[], None],
     ) -> None:
-        """Store the callbacks. All but ``on_save_overdue`` are called with the lock held.
+        """Store the callbacks. All but ``on_save_overdue`` are called with the node's lock held.
 
-        ``on_applied(entries, results)`` follows each apply, ``on_restored(index)`` a snapshot that
-        replaced entries, and ``on_halt(why)`` means that this node can apply nothing more.
+        ``on_applied(entries, results)`` is called after entries were applied, and
+        ``on_restored(index)`` after a snapshot was loaded. ``on_halt(why)`` is called if this node
+        can apply nothing more. ``on_save_overdue()`` is called if the state must be saved before
+        more entries are applied.
         """
         self._clock = clock
         # The node's lock. It guards the core and the mutable fields below.
@@ -64,18 +67,20 @@ class Applier:
         self.latency_trace = LatencyTrace(clock)
         self.halt_reason = ""  # why no more entries can be applied; "" while they can
         self._stopping = self.is_aborted = False
-        # Whether a thread owns the state machine, and whether another one is waiting for it.
+        # Only one thread at a time may use the state machine. _is_taken says that a thread is using
+        # it, and _is_wanted that another thread waits for it in ``exclusive``.
         self._is_taken = False
         self._is_wanted = False
         self._is_slow = False  # if True, only raft-applier applies until it has caught up
         # An entry that may be partly applied, if any. The state machine stays owned until
         # raft-applier has finished it, so that half an entry is never saved.
         self._unfinished: Sequence[Entry] = ()
-        # The first is notified when raft-applier has work. The second is notified when the state
-        # machine is handed to the thread that waits in ``exclusive``.
+        # Notified when the thread raft-applier has work to do.
         self._work_available = threading.Condition(lock)
+        # Notified when the state machine is handed to the thread that waits in ``exclusive``.
         self._handed_over = threading.Condition(lock)
-        # The periodic task that ``run`` was given, and when it is due next.
+        # The node's periodic task (``raft/driver/cron.py``), which ``run`` sets, and when it is due
+        # next.
         self._cron: Callable[[], float] = lambda: math.inf
         self._next_cron_s = math.inf
 
@@ -115,8 +120,8 @@ class Applier:
                     or is_busy
                     or self._clock.now_s() > until_s
                 ):
-                    # Leave the work to raft-applier. This also makes ``has_work`` False, so that
-                    # the event loop can sleep.
+                    # This work could block the event loop, so leave it to the thread raft-applier.
+                    # The flag also makes ``has_work`` False, so that the loop can sleep meanwhile.
                     self._is_slow = True
                 if not entries or (self._is_slow and not may_take_long):
                     self._work_available.notify()
@@ -127,7 +132,8 @@ class Applier:
                 self._machine.throttle(entries)
             self._apply(entries)
             if may_take_long and not self._unfinished:
-                # Run the cron here too, because under load this loop may not end for a long time.
+                # Run the periodic task here too, because under load this loop may not end for a
+                # long time.
                 self._run_cron_if_due()
 
     def _apply(self, entries: Sequence[Entry]) -> None:
@@ -144,14 +150,16 @@ class Applier:
             halt = str(error)
         with self._lock:
             self._is_slow = self._is_slow or self._clock.now_s() > until_s
-            # The first entry without a result may be applied in part.
+            # If ``apply`` returned fewer results than entries, it may have stopped in the middle of
+            # the next entry. Remember that entry, because it must be finished before anything else.
             self._unfinished = () if halt else entries[len(results) :][:1]
             entries = entries[: len(results)]
             if self._unfinished:
                 self._work_available.notify()
             elif self._is_wanted:
-                # Hand the state machine directly to the waiting thread. If it were merely released,
-                # this thread would always take it again first under load.
+                # Another thread is waiting to save or replace the state, so hand the state machine
+                # directly to it. If we only released the machine, then under load this thread would
+                # always take it again first.
                 self._is_wanted = False
                 self._handed_over.notify()
             else:
@@ -174,7 +182,7 @@ class Applier:
                 self._halt_locked(halt)
 
     def _sync_clock_locked(self) -> None:
-        """Update the cluster clock from the timestamps of the applied entries."""
+        """Give the cluster clock the state's newest timestamp and its offset to Unix time."""
         self._cluster_clock.advance_to(self._machine.last_stamp_ms)
         self._cluster_clock.agreed_offset_ms = self._machine.clock_offset_ms
 
@@ -183,7 +191,10 @@ class Applier:
         self._on_halt(why)
 
     def wake_cron_locked(self) -> None:
-        """Have raft-applier call the cron now, or again after the call in progress."""
+        """Have the thread raft-applier run the node's periodic task now.
+
+        If the task is running at this moment, it runs again right afterwards.
+        """
         self._next_cron_s = 0.0
         self._work_available.notify()
 
@@ -193,7 +204,7 @@ class Applier:
         self._work_available.notify_all()
 
     def abort_locked(self) -> None:
-        """Block all further use of the state machine: a thread has failed, perhaps inside it."""
+        """Forbid all use of the state machine after a fatal error, which may have corrupted it."""
         self.is_aborted = True
         self._handed_over.notify_all()
         self._work_available.notify_all()
@@ -221,7 +232,7 @@ class Applier:
     def on_snapshot_restored_locked(self, index: int) -> None:
         """Record that the state machine has installed or loaded a snapshot at ``index``.
 
-        Like an entry, a snapshot may require a newer version. The applier then halts.
+        If the snapshot needs a newer version of the application, stop applying entries for good.
         """
         self.applied_index = index
         self._sync_clock_locked()
@@ -247,7 +258,8 @@ class Applier:
             self.apply_committed(may_take_long=True)
             with self._lock:
                 first = self.applied_index + 1
-                # Beyond stable_index the disk may still hold entries that were replaced in memory.
+                # Read from disk only up to stable_index. Beyond it, the disk may still hold old
+                # entries whose replacements have not been written yet.
                 last = min(self._core.log.commit_index, self._core.log.stable_index)
                 on_disk = not (self._is_taken or self.halt_reason) and first <= last
                 if on_disk:
@@ -264,13 +276,14 @@ class Applier:
 
     @property
     def _is_done(self) -> bool:
-        # A thread that owns the state machine may still leave an unfinished entry to this one.
+        # After ``stop_locked``, keep running while another thread uses the state machine. That
+        # thread may stop in the middle of an entry, which raft-applier then has to finish.
         return self.is_aborted or (self._stopping and not self._is_taken)
 
     def _await_overdue_save(self) -> None:
-        """Let an overdue save begin, if the state machine is holding entries back for it.
+        """Pause briefly if the state machine wants its state saved before it takes more entries.
 
-        A save can begin only while no thread owns the state machine.
+        A save can begin only while no thread is applying, so the pause gives it the chance.
         """
         machine = self._machine
         if (machine.wants_save or machine.wants_save_retry) and machine.is_busy(0):

@@ -14,27 +14,31 @@ import math
 from typing import Final
 
 PROMPT_ROUND_S: Final = 0.25
-# A round is no improvement if it takes at least this share of the shortest round so far. After
-# GAINLESS_ROUNDS_MAX such rounds in a row, the node's lag is due to its load. Waiting longer would
-# only hold up a rolling restart.
+# A catch-up round counts as no faster if it takes at least this share of the shortest round so far.
+# After GAINLESS_ROUNDS_MAX such rounds in a row, the node counts as caught up: its remaining lag
+# comes from the current load, and waiting longer would only hold up a rolling restart.
 GAINLESS_SHARE: Final = 0.97
 GAINLESS_ROUNDS_MAX: Final = 3
 
 
 class Backlog:
-    """Measures the catch-up rounds since a start or a snapshot install."""
+    """Decides whether a node has applied its backlog after a start or a snapshot install."""
 
     def __init__(self) -> None:
         self.is_applied = False  # once True, it stays True
-        self._target_index = 0  # the index that ends the current round; 0 before the first
+        # The commit index when the current round began. The round ends when this index is applied.
+        # It is 0 before the first round.
+        self._target_index = 0
         self._began_s = 0.0
         self._shortest_round_s = math.inf
         self._gainless_count = 0
 
     def update(self, commit_index: int, applied_index: int, now_s: float) -> None:
-        """End the current round if its entries are applied, and update ``is_applied``.
+        """Check whether the node has caught up with applying, and set ``is_applied`` if so.
 
-        ``commit_index`` is the cluster's commit index, or 0 while this node does not know it.
+        It is measured in rounds, each of which lasts until all that was committed at its start is
+        applied. ``commit_index`` is the cluster's commit index, or 0 while this node does not know
+        it.
         """
         if self.is_applied or not commit_index or applied_index < self._target_index:
             return

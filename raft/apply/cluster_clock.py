@@ -37,7 +37,9 @@ SKEW_WARNING_S: Final = 5
 class _PeerClock(NamedTuple):
     """The latest report of a member."""
 
-    wall_ms: float  # the member's wall clock minus our steady clock
+    # The member's wall clock minus our monotonic clock when the report arrived. Adding our
+    # monotonic clock gives the member's wall clock at any later time.
+    wall_ms: float
     # The member's wall clock minus cluster time. None if the member was not synchronized.
     offset_ms: int | None
 
@@ -54,17 +56,23 @@ class ClusterClock:
         steady: Callable[[], float] = steady_ms,
         wall: Callable[[], int] = wall_ms,
     ) -> None:
-        """Start from the state's latest timestamp and the agreed offset of Unix time."""
+        """Start with an estimate of the cluster time, based on this machine's wall clock.
+
+        ``last_stamp_ms`` is the newest timestamp in the saved state, and the estimate is never
+        earlier. ``offset_ms`` is Unix time minus cluster time, as recorded in that state.
+        """
         self._member_id = member_id
         self._steady = steady
         self._wall = wall
         self._last_stamp_ms = last_stamp_ms
         self.agreed_offset_ms = offset_ms  # Unix time minus cluster time, from the applied log
-        # Cluster time minus the steady clock. While ``is_synchronized``, it only grows.
+        # What must be added to this machine's monotonic clock to get the cluster time. Once
+        # ``is_synchronized`` is set it never decreases, so cluster time never goes back.
         self._ahead_ms = self._estimate_cluster_offset_ms()
         self.is_synchronized = False
         self._peer_clocks: dict[MemberId, _PeerClock] = {}
-        # The wall clock minus the steady clock, when a jump was last reported to the peers.
+        # The wall clock minus the monotonic clock, as of the last jump that was reported to the
+        # peers. This difference changes only when somebody sets the wall clock.
         self._reported_wall_ms = 0.0
 
     def _estimate_cluster_offset_ms(self) -> float:
@@ -75,33 +83,35 @@ class ClusterClock:
         return int(self._steady() + self._ahead_ms)
 
     def advance_to(self, timestamp_ms: int) -> None:
-        """Advance the clock to at least the timestamp of an applied entry."""
+        """Move the cluster time forward to the timestamp of an applied entry, if that is later."""
         self._last_stamp_ms = max(self._last_stamp_ms, timestamp_ms)
         self._ahead_ms = max(self._ahead_ms, timestamp_ms - self._steady())
 
     def on_report(self, report: ClockReport) -> None:
         """Handle a peer's clock report."""
         steady = self._steady()
-        # The sender read both clocks at one moment, so it does not matter how long the message
-        # took.
+        # Compute how far the sender's wall clock is from the cluster time. The sender read both
+        # values at the same moment, so the message's delay does not affect the difference.
         offset_ms = report.wall_ms - report.cluster_ms if report.is_synchronized else None
         self._peer_clocks[report.sender] = _PeerClock(report.wall_ms - steady, offset_ms)
         if report.is_synchronized:
-            # If this server had only estimated the time, discard the estimate, which may be ahead.
+            # Adopt the sender's cluster time if it is later than ours. If ours was only estimated
+            # from the wall clock, it may be too far ahead, so compare with the newest applied
+            # timestamp instead.
             known = self._ahead_ms if self.is_synchronized else self._last_stamp_ms - steady
             self._ahead_ms = max(known, report.cluster_ms - steady)
             self.is_synchronized = True
 
     def become_authoritative(self, voters: Iterable[MemberId]) -> None:
-        """Make this server's time the reference for the others.
+        """On a new leader: set the cluster time from the voters' wall clocks, if it is unknown.
 
-        Call this only after the leader has applied its log, because the result depends on the log's
-        timestamps and on ``agreed_offset_ms``.
+        The other servers then adopt this time. Call this only after the leader has applied its log,
+        because the result depends on the log's timestamps and on ``agreed_offset_ms``.
         """
         if not self.is_synchronized:
-            # Read the wall clock first. A stall between the two reads then puts cluster time
-            # behind, not ahead. An error ahead would be permanent, because cluster time never goes
-            # back.
+            # Read the wall clock before the monotonic clock. If the process pauses between the two
+            # reads, the cluster time then ends up too early instead of too late. A time that is too
+            # late could never be corrected, because cluster time never goes back.
             wall, steady = self._wall(), self._steady()
             walls_ms = [self._peer_clocks[v].wall_ms for v in voters if v in self._peer_clocks]
             guess_ms = median_low([wall - steady, *walls_ms]) - self.agreed_offset_ms
@@ -111,13 +121,14 @@ class ClusterClock:
     def report(self, to: MemberId, term: int) -> ClockReport:
         """The report for another member."""
         if not self.is_synchronized:
-            # The wall clock may have been set since the last estimate.
+            # Our cluster time is only an estimate from the wall clock. Renew it, because somebody
+            # may have set the wall clock since.
             self._ahead_ms = self._estimate_cluster_offset_ms()
         now_ms, wall = self.now_ms(), self._wall()
         return ClockReport(self._member_id, to, term, now_ms, wall, self.is_synchronized)
 
     def poll_wall_clock_jump(self) -> bool:
-        """Whether the wall clock was stepped since this last returned True."""
+        """Whether the wall clock has jumped by STEP_MS since this last returned True."""
         ahead_ms = self._wall() - self._steady()
         if abs(ahead_ms - self._reported_wall_ms) < STEP_MS:
             return False
@@ -144,12 +155,16 @@ class ClusterClock:
     def _offset_of(self, peer_clock: _PeerClock) -> int:
         if peer_clock.offset_ms is not None:
             return peer_clock.offset_ms
-        # The peer only estimated cluster time, so compare its wall clock with our cluster time. Use
-        # our current value, because ours may also have been an estimate when the report arrived.
+        # The peer did not know the cluster time, so compare its wall clock with our cluster time.
+        # Do that now and not when its report arrives, because we may not have known the cluster
+        # time then either.
         return round(peer_clock.wall_ms - self._ahead_ms)
 
     def skews_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
-        """How far these members' wall clocks are ahead of the agreed Unix time, where known."""
+        """Return how far each member's wall clock is ahead of the cluster's agreed Unix time.
+
+        Members that have not reported their clocks are left out. This server is always included.
+        """
         offsets_ms = self.offsets_ms(members)
         return {member_id: ms - self.agreed_offset_ms for member_id, ms in offsets_ms.items()}
 
@@ -163,14 +178,18 @@ class ClusterClock:
         return f"this machine's clock is {abs(ahead_s):.0f} s {where} the other members': set it"
 
     def due_offset_ms(self, voters: Collection[MemberId], agreed_ms: int) -> int | None:
-        """Return a new offset from cluster time to Unix time, or None if ``agreed_ms`` can stay.
+        """Return a new offset (Unix time minus cluster time) to log, or None if none is due.
 
-        The offset is the median over the voters' wall clocks.
+        The offset is taken from the median of the voters' wall clocks. A new one is due if it
+        differs by at least STEP_MS from ``agreed_ms``, the offset that is in force.
         """
         offsets = self.offsets_ms(voters).values()
         if 2 * len(offsets) <= len(voters):
-            return None  # without a majority of the clocks, a wrong one could decide
-        # An even number of clocks has two medians. Choose the one closer to the old offset.
+            # No majority of the voters has reported its clock, so one wrong clock could set the
+            # median.
+            return None
+        # With an even number of clocks there are two middle values. Choose the one closer to the
+        # offset in force.
         medians = (median_low(offsets), median_high(offsets))
         offset_ms = min(medians, key=lambda ms: abs(ms - agreed_ms))
         return None if abs(offset_ms - agreed_ms) < STEP_MS else offset_ms

@@ -44,7 +44,8 @@ log = logging.getLogger(__name__)
 
 CHECKSUM_BYTES: Final = 16
 _POSITION: Final = struct.Struct(">QQQI")
-# Marks the optional protocol section. No log index is high enough to begin with these bytes.
+# The file's optional section with the protocol number begins with these bytes. Without that section
+# a log index stands here, and no real index is high enough to begin with them.
 _MAGIC: Final = b"RAFT"
 _PROTOCOL: Final = struct.Struct(">4sII")
 _LENGTH: Final = struct.Struct(">I")
@@ -70,7 +71,7 @@ class State(Protocol):
         """Serialize the whole state. The node does nothing else meanwhile, so make it quick."""
 
     def load(self, data: bytes) -> None:
-        """Replace the state with one that ``save`` returned, on this node or another."""
+        """Replace the state with ``data``, which ``save`` returned on this or another node."""
         if data:
             raise NotImplementedError(f"{type(self).__name__} needs a method load(self, data)")
 
@@ -126,7 +127,11 @@ class StateFile(StateMachine):
                 self._holder = None
 
     def check_not_held(self) -> None:
-        """Raise RuntimeError if this thread holds the state's lock, because it would deadlock."""
+        """Raise RuntimeError if this thread holds the state's lock.
+
+        That is so inside a method of the ``State`` or a read's query. Calling the ``Replica`` from
+        there would deadlock.
+        """
         if self._holder == threading.get_ident():
             raise RuntimeError("a Replica can't be called from its State, or from within read")
 
@@ -166,8 +171,8 @@ class StateFile(StateMachine):
                 elif entry.kind is EntryKind.PROTOCOL:
                     if int(entry.data) > PROTOCOL:
                         if results:
-                            # Return the earlier results first. The next call begins with this entry
-                            # and raises.
+                            # This entry needs a newer version. Return the results of the earlier
+                            # entries first. The next call begins with this entry, and raises then.
                             break
                         raise NewerProgramNeededError(_protocol_too_new_message(int(entry.data)))
                     self._protocol = max(self._protocol, int(entry.data))
@@ -240,8 +245,8 @@ class FileWriter:
     def finish(self) -> Snapshot:
         data = self._file.getvalue()
         position = _decode(data).position
-        # Write the file here and not in ``install``. At this point a full disk only means that the
-        # snapshot has to be sent again.
+        # Write the file here and not in ``install``. If the disk is full here, the snapshot is
+        # merely sent again. In ``install``, the same error would stop the node.
         write_new_file(self._machine.received_path, [data])
         return position
 

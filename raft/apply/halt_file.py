@@ -21,7 +21,10 @@ REASON_BYTES_MAX: Final = 1024
 
 
 class HaltFile:
-    """Records in a file that the state hash check has halted this node, to survive restarts."""
+    """Keeps a file in the data directory while this node is halted because its state hash differed.
+
+    The file makes the halt outlast a restart.
+    """
 
     def __init__(self, directory: Path, hash_check: HashCheck) -> None:
         """Halt ``hash_check`` if the directory has the file. Raises OSError."""

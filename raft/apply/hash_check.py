@@ -28,13 +28,17 @@ class HashCheck:
 
     def __init__(self, me: MemberId) -> None:
         self._me = me
-        self.halt_reason = ""  # why this node must not serve
+        # why this node must not serve; "" if its state is not known to differ
+        self.halt_reason = ""
         self._is_halt_resumed = False  # True if the halt dates from before the last restart
-        self.mismatch = ""  # on the leader: a message that names the nodes that differ
-        self.differing: set[MemberId] = set()  # the ids of those nodes, which have halted
-        self.request: HashReport | None = None  # the leader's latest request, if unanswered
-        self._own = (0, 0)  # (index, hash) of this node's last request or reply
-        # On the leader: hashes received for its last request.
+        # On the leader: a message for the operator that names the nodes whose state differs.
+        self.mismatch = ""
+        # On the leader: the members whose hash differed from the majority's. They no longer serve.
+        self.differing: set[MemberId] = set()
+        # On a follower: the leader's latest request for our state hash, until it is answered.
+        self.request: HashReport | None = None
+        self._own = (0, 0)  # the (index, state hash) that this node last sent to another
+        # On the leader: each member's state hash at the index that the leader last asked about.
         self._answers: dict[MemberId, int] = {}
         # On the leader: the members that answered the last check quickly, and so keep up with
         # applying.
@@ -54,20 +58,25 @@ class HashCheck:
         return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
 
     def record_prompt_members(self) -> None:
-        """On the leader: record the members that have answered the current check by now.
+        """On the leader: note which members have sent their state hash for this check so far.
 
-        Call this shortly after ``start_check``. Those members keep up with applying entries.
+        Call this shortly after ``start_check``. A member can answer only once it has applied the
+        requested index, so those that have answered are keeping up with applying.
         """
         self.prompt_members = set(self._answers)
 
     def on_disconnected(self, member_id: MemberId) -> None:
-        """Stop counting a disconnected peer as up to date. If it restarts, it has much to apply."""
+        """Stop counting a disconnected peer as one that keeps up with applying.
+
+        It may be restarting, and would then have many entries to apply.
+        """
         self.prompt_members.discard(member_id)
 
     def answer(self, applied_index: int, hash_there: int | None) -> list[HashReport]:
-        """On a follower: return the reply, once the requested index is applied.
+        """On a follower: return the reply to the leader's request for a state hash, if it is due.
 
-        ``hash_there`` is this node's state hash at that index, or None if it is no longer known.
+        That is so once the requested index is applied. ``hash_there`` is this node's state hash at
+        that index, or None if it is no longer known. The request is then dropped.
         """
         request = self.request
         if request is None or request.applied_index > applied_index:

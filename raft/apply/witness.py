@@ -36,11 +36,13 @@ from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry
 from raft.core.membership import Snapshot
 
-# These limits keep a witness's memory small, however long its log is. They bound the newest entries
-# in memory, the size of a segment, which is read whole at startup, and the log's index, which takes
-# 24 bytes for each write (``raft/storage/wal_index.py``).
+# The next three limits keep a witness's memory small, however long its log is. This one is for the
+# newest entries, which are cached in memory.
 WITNESS_WINDOW_BYTES_MAX: Final = 1024 * 1024
+# The size limit for a segment file of a witness's log. Each file is read into memory at startup.
 SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
+# The most entries that a witness's log keeps. The log's in-memory index takes up to 24 bytes for
+# each (``raft/storage/wal_index.py``).
 WITNESS_ENTRIES_MAX: Final = 1_000_000
 POSITION_BYTES_MAX: Final = 1024 * 1024  # the largest snapshot accepted; mostly the membership
 
@@ -74,7 +76,11 @@ class WitnessMachine(StateFile):
 
 
 class _WitnessSnapshotWriter(FileWriter):
-    """Rejects a full snapshot, which a leader may send once it has removed this witness."""
+    """Receives a snapshot on a witness, and rejects it if it is large enough to hold a real state.
+
+    A witness is normally sent only a log position. But a leader that has removed it from the
+    cluster no longer knows that it is a witness, and may send the whole state.
+    """
 
     def write(self, data: bytes) -> None:
         if self.received_bytes + len(data) > POSITION_BYTES_MAX:

@@ -19,10 +19,10 @@ _Event = TypeVar("_Event", tuple[int, float, float], tuple[int, float])
 class WritePhases(NamedTuple):
     """The time that a write spent in each phase, in seconds."""
 
-    queue: float  # until the write to the log began
-    disk: float  # until it was on this node's disk
-    majority: float  # until it was committed
-    apply: float  # until the state machine had applied it
+    queue: float  # from the request's start until the disk write of its entry began
+    disk: float  # from then until the entry was on this node's disk
+    majority: float  # from then until the entry was committed
+    apply: float  # from then until the state machine had applied the entry
 
 
 class LatencyTrace:
@@ -33,14 +33,16 @@ class LatencyTrace:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._writing = -1, math.inf, math.inf  # the latest write: last index, start, end
+        # The latest disk write, which may still be running: (last index, start time, end time). Its
+        # end time is always infinite here.
+        self._writing = -1, math.inf, math.inf
         self.clear()
 
     def clear(self) -> None:
         """Forget the past events."""
-        # A write is stored as (last index, start time, end time), and a commit as (last index, time
-        # at which applying began).
+        # The recent disk writes, each as (last index, start time, end time).
         self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_EVENTS_MAX)
+        # The recent commits, each as (last index, time at which applying began).
         self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_EVENTS_MAX)
 
     def record_write_began(self, index: int) -> None:
@@ -56,21 +58,25 @@ class LatencyTrace:
         self._committed.append((index, self._clock.now_s()))
 
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
-        """Split the time from ``began_s`` to ``ended_s`` into the phases of entry ``index``.
+        """Return how a write's latency divides into queueing, disk, replication and applying.
 
-        Return None if the entry is no longer traced, or was written before ``began_s``.
+        The write began at ``began_s``, ended at ``ended_s``, and has its entry at ``index``. Return
+        None if the times of that entry are no longer known, or if it was written before
+        ``began_s``.
         """
-        # Read this before ``_written``. Another thread may finish this write and begin the next one
-        # in between, and the write would then be found in neither place.
+        # Read ``_writing`` before ``_written``. In the other order, the log writer could finish the
+        # disk write and begin the next one in between, and we would find it in neither field.
         writing = self._writing
         write = _event_for(index, self._written) or _event_for(index, [writing])
         commit = _event_for(index, self._committed)
         first = write or commit
         if first is None or first[1] < began_s:
             return None
-        # With asynchronous replication, a write is answered before it is committed.
+        # With asynchronous replication, a write is answered before it is committed, so there may be
+        # no commit yet.
         committed_s = commit[1] if commit else ended_s
-        # The followers may have committed the entry before this node has begun to write it.
+        # There may be no disk write yet, because the followers alone can be the majority that
+        # commits the entry.
         write_began_s, written_s = write[1:] if write else (math.inf, math.inf)
         steps = (min(each, ended_s, committed_s) for each in (write_began_s, written_s, ended_s))
         times = accumulate((began_s, *steps, ended_s), max)
@@ -78,7 +84,10 @@ class LatencyTrace:
 
 
 def _event_for(index: int, events: Sequence[_Event]) -> _Event | None:
-    """Return the first event at or after ``index``. Another thread may append meanwhile."""
+    """Return the first of ``events`` whose last index is ``index`` or higher, or None.
+
+    Another thread may append to ``events`` during the call.
+    """
     if not events or events[-1][0] < index:
         return None
     return events[min(bisect_left(events, (index,)), len(events) - 1)]
