@@ -54,7 +54,7 @@ _HONORS_DSYNC: Final = frozenset(
         0x9123683E,  # Btrfs
         0xF2F52010,  # F2FS
         0x2FC12FC1,  # ZFS
-        0x01021994,  # tmpfs, which has nothing to sync
+        0x01021994,  # tmpfs, which is in memory and so needs no sync
     }
 )
 
@@ -220,13 +220,15 @@ def file_size_rlimit() -> int:
 def bytes_total(directory: Path) -> int:
     """Return the most bytes that this process could ever store in the directory.
 
-    The directory need not exist yet.
+    That is the size of the file system, or the limit on a file's size if that is lower. The
+    directory need not exist yet.
     """
     try:
         status = os.statvfs(directory)
     except OSError:
         status = os.statvfs(_nearest_existing_dir(directory))
-    # The limit of a file's size counts too, because a node may keep most of its data in one file.
+    # ``ulimit -f`` limits only single files. It counts here because a node may keep most of its
+    # data in one file.
     return min(status.f_blocks * status.f_frsize or _SIZELESS_BYTES, file_size_rlimit())
 
 
@@ -249,7 +251,7 @@ def _nearest_existing_dir(directory: Path) -> Path:
 
 
 def is_gone(path: Path, opened: os.stat_result) -> bool:
-    """Whether ``path`` no longer leads to the file that was opened there."""
+    """Whether the file at ``path``, whose ``fstat`` is ``opened``, has been deleted or replaced."""
     try:
         return not os.path.samestat(path.stat(), opened)
     except OSError as error:

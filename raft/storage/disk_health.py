@@ -19,23 +19,23 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-# Three thresholds of free space. Below the first, a warning is logged. Below the reserve, the
-# application may reject writes that need space. Below the floor, all new writes are rejected, so
-# that those already accepted still fit. The floor is low, because deletions have to be logged too.
-# On a small disk, such as the 64 MiB of /dev/shm in a container, each threshold is a share of the
-# disk's size instead.
+# Below this much free space, a warning is logged. On a small disk, such as the 64 MiB of /dev/shm
+# in a container, this threshold and the next two are a share of the disk's size instead.
 DISK_WARNING_BYTES: Final = 256 * 1024 * 1024
+# Below this much free space (the reserve), the application may reject writes that need space.
 DISK_RESERVE_BYTES: Final = 64 * 1024 * 1024
+# Below this much free space (the floor), all new writes are rejected, so that those already
+# accepted still fit. The floor is low, because deletions have to be logged too.
 DISK_FLOOR_BYTES: Final = 8 * 1024 * 1024
 DISK_WARNING_SHARE: Final = 1 / 2
 DISK_RESERVE_SHARE: Final = 1 / 4
 DISK_FLOOR_SHARE: Final = 1 / 32
-# Hysteresis: a low disk recovers only at this many times the reserve. Otherwise two nodes at the
-# limit would pass the leadership back and forth.
+# A disk that was almost full counts as recovered only when its free space is this many times the
+# threshold. Otherwise two nodes near the threshold would pass the leadership back and forth.
 RECOVERY_FACTOR: Final = 1.25
-# A disk counts as slow when SLOW_WRITES_MIN small writes in a row have each taken SLOW_WRITE_S.
-# That ends with a fast write, or SLOW_FOR_S after the last slow one. Large writes are not counted,
-# because they are slow on any disk.
+# A disk counts as slow when SLOW_WRITES_MIN small writes in a row have each taken SLOW_WRITE_S or
+# longer. It stops counting as slow after one fast write, or SLOW_FOR_S after the last slow one.
+# Large writes are not counted, because they are slow on any disk.
 SLOW_WRITES_MIN: Final = 3
 SLOW_WRITE_S: Final = 0.25
 SMALL_WRITE_BYTES: Final = 1024 * 1024
@@ -48,12 +48,15 @@ def warning_bytes(total_bytes: int) -> int:
 
 
 def reserve_bytes(total_bytes: int) -> int:
-    """The free space below which a disk of this size is almost full."""
+    """Return the free space below which a disk of this size counts as almost full.
+
+    The application may then reject writes that need space.
+    """
     return min(DISK_RESERVE_BYTES, int(total_bytes * DISK_RESERVE_SHARE))
 
 
 def floor_bytes(total_bytes: int) -> int:
-    """The free space below which nothing is written to a disk of this size."""
+    """Return the free space below which new writes are rejected, on a disk of this size."""
     return min(DISK_FLOOR_BYTES, int(total_bytes * DISK_FLOOR_SHARE))
 
 
@@ -68,12 +71,13 @@ class DiskHealth:
         self._free_bytes = self._warning_bytes = DISK_WARNING_BYTES
         self._write_error = ""  # why the disk refuses writes; "" if it accepts them
         self.is_hung = False
-        # How many ticks the current write has taken. Ticks do not pass while the process is paused.
+        # How long the current write to the log has taken. It is counted in ticks, so that a pause
+        # of the whole process is not mistaken for a hung disk.
         self._writing_ticks = 0
         self._writes_done = self._writes_watched = 0
         self.sync_s = 0.0  # the duration of the last small write, with its sync
         self._slow_count = 0  # the number of slow small writes in a row
-        self._synced_s = 0.0  # when the last slow write ended
+        self._synced_s = 0.0  # when the last slow write to the log ended
 
     @property
     def is_slow(self) -> bool:
@@ -95,12 +99,12 @@ class DiskHealth:
 
     @property
     def hang_cause(self) -> str:
-        """The reason why the current write does not finish, for messages."""
+        """Why the current write to the log does not finish, as text for a message."""
         return self._write_error or "the disk hangs"
 
     @property
     def alarm(self) -> str:
-        """A description of the disk's problem; "" if it has none."""
+        """A description of the disk's most serious problem, for the operator; "" if it has none."""
         if self._write_error:
             return f"{self._write_error}: free some space or repair the disk. The node then continues by itself"
         if self.is_hung:
@@ -130,7 +134,8 @@ class DiskHealth:
         before = self._severity
         total_bytes = self._disk.bytes_total()
         self._warning_bytes = warning_bytes(total_bytes)
-        # Ask the state machine first, because the call may free some disk space.
+        # Ask the state machine before measuring the disk, because it may free some space during the
+        # call.
         state_free_bytes = self._machine.bytes_free()
         log_free_bytes = self._disk.bytes_free()
         self._free_bytes = free_bytes = min(log_free_bytes, state_free_bytes)
@@ -138,8 +143,8 @@ class DiskHealth:
         if free_bytes >= factor * reserve_bytes(total_bytes):
             self.disk_space = DiskSpace.PLENTY
         elif log_free_bytes >= floor_bytes(total_bytes):
-            # The log still has room. Even if the state can't grow, deletions must be accepted,
-            # because they shrink it.
+            # Space is short, but the log still has room. Keep appending even if the state can't
+            # grow, because deletions must get through to shrink it.
             self.disk_space = DiskSpace.LOW
         else:
             self.disk_space = DiskSpace.NONE
@@ -148,7 +153,10 @@ class DiskHealth:
 
     @property
     def _severity(self) -> tuple[DiskSpace, bool]:
-        """The disk's state, at the granularity at which changes are logged."""
+        """The disk space level, and whether free space is below the warning threshold.
+
+        A change of either is logged.
+        """
         return self.disk_space, self._free_bytes < self._warning_bytes
 
     # ---- The thread that writes to the log, without the lock -----------------------------------
@@ -175,7 +183,7 @@ class DiskHealth:
             log.warning("the disk can be written to again")
 
     def _count_slow_writes(self, *, is_slow: bool) -> None:
-        """Continue or end a series of slow writes, and log if that changes the verdict."""
+        """Count a slow write, or reset the count after a fast one. Log if ``is_slow`` changes."""
         was_slow = self.is_slow
         self._slow_count = self._slow_count + 1 if is_slow else 0
         if is_slow:
@@ -186,9 +194,9 @@ class DiskHealth:
     # ---- Thread raft-timer, with the lock ------------------------------------------------------
 
     def tick(self, ticks: int, ticks_max: int, *, is_writing: bool) -> bool:
-        """Advance the hang timer by ``ticks``. True if ``is_hung`` has changed.
+        """Add ``ticks`` to the current write's duration. Return True if ``is_hung`` has changed.
 
-        A disk hangs if one write takes more than ``ticks_max``.
+        The disk counts as hung while one write has taken more than ``ticks_max``.
         """
         if self._writes_done != self._writes_watched or not is_writing:
             self._writes_watched = self._writes_done

@@ -24,8 +24,9 @@ from typing import Any, BinaryIO, Final
 from raft.util.libc import IS_LINUX, write_back
 
 WRITE_STEP_BYTES: Final = 256 << 10
-# The step size and the pause of ``written_back_in_steps``, which repeatedly goes over a growing
-# file. Its steps are larger, because most of the file is already clean and each step takes the GIL.
+# ``written_back_in_steps`` flushes a growing file from start to end, again and again. These are its
+# step size and its pause between two passes. The steps are larger than WRITE_STEP_BYTES, because
+# most of the file is already flushed and each step needs the GIL.
 PASS_STEP_BYTES: Final = 1 << 20
 PASS_PAUSE_S: Final = 0.1
 FREE_STEP_BYTES: Final = 8 << 20
@@ -111,13 +112,17 @@ def freed_in_steps(path: Path) -> Iterator[None]:
 
 
 def close_in_steps(fd: int) -> None:
-    """Close ``fd``. If that would free a large file, the thread ``file-free`` frees it in steps."""
+    """Close ``fd``, without the long pause that freeing a large deleted file would cause.
+
+    If the file is large and already deleted, the thread ``file-free`` shrinks it in steps.
+    """
     own_fd = None
     with suppress(OSError):
         status = os.fstat(fd)
         if IS_LINUX and not status.st_nlink and status.st_size > FREE_STEP_BYTES:
-            # Open the file again instead of keeping ``fd``. A child process may have inherited
-            # ``fd``, and the lease in ``_free`` would not detect that child.
+            # Open the file anew instead of keeping ``fd``. Before ``_free`` truncates the file, it
+            # has the kernel check that nobody else has it open. That check would miss a child
+            # process that has inherited the same descriptor.
             own_fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY)
     os.close(fd)
     if own_fd is not None:

@@ -38,7 +38,7 @@ ARCHIVED_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16}
 
 
 class SegmentRange(NamedTuple):
-    """The valid entries of one segment: from ``first`` up to, but excluding, ``end``."""
+    """The entries to use from one segment file: index ``first`` up to, but excluding, ``end``."""
 
     first: int
     end: int
@@ -84,8 +84,8 @@ def scan_member_log(directory: Path) -> MemberLog | None:
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
     segments = sorted(directory.glob("log-*.seg"))
-    # List the live segments before the archived ones. A segment that is archived in between is then
-    # found twice instead of being missed.
+    # The live segments were listed first on purpose. If the node archives a segment between the two
+    # listings, it is found twice. In the other order it would be missed.
     kept = archived_ranges(directory)
     if len(segments) > 1 and is_incomplete_segment(segments[-1]):
         segments.pop()
@@ -101,16 +101,17 @@ def scan_member_log(directory: Path) -> MemberLog | None:
             ranges.append(SegmentRange(first, end, path))
         if _header_of(path).is_reset:
             break
-        # A later segment replaces what earlier ones hold from its first entry on.
+        # Earlier segments are valid only below this segment's first index, because it replaces any
+        # entries that they hold from there on.
         end = min(end, first)
     return MemberLog(last, sorted([*kept, *ranges]))
 
 
 def committed_prefix(log: MemberLog, index: int) -> MemberLog:
-    """Return the part of ``log`` that is known to be committed.
+    """Return the part of a member's ``log`` that is known to be committed.
 
-    ``index`` is where the member saved its state. Entries up to there are committed, and so are all
-    archived segments. Later entries may have been replaced.
+    ``index`` is the last entry in the member's saved state. The entries up to there are committed,
+    and so are those in archived segments. Later entries may have been replaced by another leader.
     """
     ranges = (
         each if each.path.suffix == ".kept" else each._replace(end=min(each.end, index + 1))
@@ -120,9 +121,10 @@ def committed_prefix(log: MemberLog, index: int) -> MemberLog:
 
 
 def ranges_after(logs: Sequence[MemberLog], index: int) -> Iterator[SegmentRange]:
-    """Yield the segment ranges that hold the entries after ``index``, until no log has the next.
+    """Yield ranges of segments that hold the entries after ``index``, in order and without gaps.
 
-    ``logs`` must be sorted with the most up-to-date log first, which is preferred.
+    Stop at the first entry that none of the members' ``logs`` has. ``logs`` must be sorted with the
+    most up-to-date log first, because each entry is taken from the first log that has it.
     """
     while (segment_range := _range_at(logs, index + 1)) is not None:
         yield segment_range
@@ -137,13 +139,17 @@ def _range_at(logs: Sequence[MemberLog], index: int) -> SegmentRange | None:
         if at and index < (end := min(log.ranges[at - 1].end, end_max)):
             return SegmentRange(index, end, log.ranges[at - 1].path)
         if at < len(log.ranges):
-            # Fill only the gap: this more up-to-date log continues at that index.
+            # This log lacks ``index``, but continues at a later one. Use the less up-to-date logs
+            # only up to there, and then return to this log.
             end_max = min(end_max, log.ranges[at].first)
     return None
 
 
 def term_at(logs: Sequence[MemberLog], index: int) -> int | None:
-    """The term of an entry, if one of the logs knows it. Raises CorruptLogError or OSError."""
+    """Return the term of the entry at ``index``, or None if none of the members' ``logs`` knows it.
+
+    Raises CorruptLogError or OSError.
+    """
     if (segment_range := _range_at(logs, index)) is not None:
         return read_range(segment_range)[0].term
     if (segment_range := _range_at(logs, index + 1)) is not None:
@@ -182,7 +188,7 @@ def _header_of(segment: Path) -> SegmentHeader:
 
 
 def _read(path: Path) -> list[Entry]:
-    """The entries in a segment, without those that later ones in it have replaced."""
+    """Return a segment file's entries, without those that a later append to it has replaced."""
     entries: list[Entry] = []
     with _open(path) as file:
         try:

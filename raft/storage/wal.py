@@ -25,8 +25,8 @@ Each append is one *record*: a header (length, kind, two CRC32) and a payload. T
 crosses a sector boundary. The payload is the hard state, if it changed, followed by the entries as
 ``raft/core/entries.py`` encodes them.
 
-Only the thread that holds the core's Ready may append, save the identity or close the log. Any
-thread may read. Read on in ``raft/storage/wal_recovery.py`` (opening the log) and
+Only one thread at a time may append, compact, save the identity or close the log. Any thread may
+read. Read on in ``raft/storage/wal_recovery.py`` (opening the log) and
 ``raft/storage/wal_format.py`` (the bytes).
 """
 
@@ -137,7 +137,8 @@ class ReplicationLog:
         else:
             method = "RWF_DSYNC" if self._disk.pwrite_durably else SYNC_NAME
             log_once(logging.INFO, f"writes to the log in {directory} are synced by {method}")
-        # Set while the disk is being changed, and permanently if that fails (Rule 2).
+        # True while a change to the files is in progress. If the change fails, this stays True and
+        # blocks all further changes, because it is unknown what is on the disk.
         self._broken = False
         # The segments by sequence number, oldest first. Records are appended to the last one. Any
         # thread may read this dict.
@@ -152,8 +153,8 @@ class ReplicationLog:
             self._index = found.index
             self._segments, self._last_sequence = found.segments, found.last_sequence
             if not self._segments:
-                # The first segment is created before an identity is saved. So an identity without a
-                # log always means that the log was lost.
+                # Create the first segment now, before an identity file can be saved. Recovery can
+                # then be sure that a directory with an identity but no segment has lost its log.
                 self._create_segment(1, base_term=0)
             # The previous process may have crashed before it synced the directory.
             self._sync_directory()
@@ -182,7 +183,8 @@ class ReplicationLog:
         fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # The application may add an empty second line to the file as a marker. Keep that line.
+            # Write our pid into the lock file. The application may have added an empty second line
+            # to that file, as a flag for its own use, so keep that line.
             end = "\n\n" if os.pread(fd, 32, 0).endswith(b"\n\n") else "\n"
             os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}{end}".encode(), 0))
         except BlockingIOError as error:
@@ -231,10 +233,11 @@ class ReplicationLog:
         return self._index.hard_state
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Make a new hard state (None: unchanged) and entries durable, with one write and one sync.
+        """Write ``hard_state`` and ``entries`` durably, with one write and one sync.
 
-        A very long append takes several writes. The entries' indexes must be consecutive, and must
-        leave no gap after the log's last entry.
+        ``hard_state`` is None if the term and the vote have not changed. The entries' indexes must
+        be consecutive, and must leave no gap after the log's last entry. A very long append takes
+        several writes.
 
         After a RecoverableDiskError, the caller may append the same entries again, and all of them
         are written anew. Any other OSError is fatal to the node, because only a restart can find
@@ -287,9 +290,10 @@ class ReplicationLog:
         offset = next_record_offset(last.records_end)
         size_bytes = offset + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
-        # A segment can't hold entries before its first index, so replacing such entries starts a
-        # new segment. This applies even to an empty segment: the write of its first record may have
-        # failed, and the next append may begin at a lower index.
+        # Start a new segment if the last one is full, or if these entries replace entries of an
+        # earlier segment, because a segment can't hold entries below its first index. That can
+        # happen even if the last segment is empty: its first write may have failed, and this append
+        # may begin at a lower index.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
             offset = next_record_offset(last.records_end)
@@ -320,7 +324,8 @@ class ReplicationLog:
                 segment.path: archived_path(segment.path, *self._index.segment_span(number))
                 for number, segment in self._segments.items()
             }
-        # Update the index before the files, so that a reader gets IndexError, not a missing file.
+        # Remove the entries from the index before deleting their files. A concurrent reader then
+        # gets IndexError instead of finding a file missing.
         sequence = self._index.drop_before(index, self._last_sequence)
         dropped = [number for number in self._segments if number < sequence]
         self._remove([self._segments.pop(number).path for number in dropped], kept)
@@ -344,8 +349,8 @@ class ReplicationLog:
             self._broken = False
             raise
         self._index.reset(index + 1, term)
-        # The new segment is durable and marked as a reset. Recovery ignores the older segments,
-        # even if a crash leaves some of them behind.
+        # The new segment is durable, and its header says that the log was reset. So recovery
+        # ignores the older segments, even if a crash interrupts their deletion.
         self._remove([self._segments.pop(number).path for number in older], {})
         self._broken = False
 
@@ -414,12 +419,12 @@ class ReplicationLog:
 
     @property
     def first_index(self) -> int:
-        """The first entry that the log holds; last_index + 1 if it is empty."""
+        """The index of the log's first entry; last_index + 1 if the log is empty."""
         return self._index.first
 
     @property
     def last_index(self) -> int:
-        """The last entry that the log holds; first_index - 1 if it is empty."""
+        """The index of the log's last entry; first_index - 1 if the log is empty."""
         return self._index.last
 
     def term_at(self, index: int) -> int:
@@ -447,7 +452,7 @@ class ReplicationLog:
         return bytes_total(self._directory)
 
     def missing_file(self) -> Path | None:
-        """Return a file of the log that was deleted or replaced while in use, or None.
+        """Return a file of the log that somebody deleted or replaced while in use, or None.
 
         If the whole data directory is gone, return the directory.
         """
@@ -472,7 +477,11 @@ class ReplicationLog:
         return self._segments[self._last_sequence]
 
     def _mark_write_in_progress(self) -> None:
-        """Raise if an earlier change failed; else mark the log broken until this one succeeds."""
+        """Begin a change to the log's files. Raises OSError if an earlier change has failed.
+
+        This sets ``_broken``, which the caller clears on success. So a change that fails halfway
+        blocks all later ones.
+        """
         if self._broken:
             raise OSError(errno.EIO, "an earlier write to the log failed: restart the node")
         self._broken = True
@@ -484,9 +493,9 @@ class ReplicationLog:
                 write_all(pwrite_durably, fd, data, offset)
                 return
             except RecoverableDiskError:
-                # The combined call does not tell whether the write or the sync failed. Repeat it as
-                # two separate calls to find out. After a failed sync the data would have to be
-                # written again anyway.
+                # One system call did both the write and the sync, so it is unknown which of them
+                # failed. Only a failed write may be retried. To find out, repeat them below as two
+                # calls. Writing the data again is needed after a failed sync anyway.
                 pass
             except OSError as error:
                 if error.errno not in NOT_SUPPORTED:
@@ -498,7 +507,10 @@ class ReplicationLog:
         self._disk.fdatasync(fd)
 
     def _create_segment(self, first: int, base_term: int, *, is_reset: bool = False) -> Segment:
-        """Start a new last segment. The file and its name are durable before it gets a record."""
+        """Create a segment file and make it the log's last one.
+
+        Its header and its name are synced before any entries are written to it.
+        """
         sequence = self._last_sequence + 1
         header = SegmentHeader(sequence, is_reset, first, base_term, self._index.hard_state)
         path = self._segment_path(sequence, first)
@@ -506,11 +518,12 @@ class ReplicationLog:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         segment = Segment(path, fd, first)
         try:
-            # Write only the header, and preallocate no zeros. Recovery can then conclude that a
-            # longer file has held a record (see ``is_incomplete_segment``).
+            # Write only the header, and preallocate no zeros. So a crash during the creation leaves
+            # a file no longer than the header. Recovery deletes only such files, and knows that a
+            # longer one has held entries (see ``is_incomplete_segment``).
             write_all(self._disk.pwrite, fd, encode_segment_header(header), 0)
         except RecoverableDiskError:
-            self._disk.unlink(path)  # the file would block the next attempt to create it
+            self._disk.unlink(path)  # or the retry would fail, because the file exists
             raise
         self._disk.fdatasync(fd)
         self._sync_directory()

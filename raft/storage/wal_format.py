@@ -108,7 +108,7 @@ class CorruptLogError(DataDirError):
 
 
 def decode_error(path: Path, offset: int, error: Exception) -> DataDirError:
-    """The exception to raise for a record whose decoding failed with ``error``."""
+    """Return the exception to raise for a record of the log that could not be decoded."""
     # The record's checksum is right, so a newer version wrote it. It is not corrupt.
     if isinstance(error, UnknownKindError):
         return UnknownFormatError(path, f"is of a later version: {error}")
@@ -159,8 +159,9 @@ class SegmentHeader(NamedTuple):
 
     sequence: int  # the order of the files
     is_reset: bool  # True if all earlier segments are obsolete: see ReplicationLog.reset
-    # The first entry that was written to the segment; it holds none before that. The next segment
-    # may have a lower one, if its first record replaces entries further back.
+    # The index of the first entry that was written to the segment. The segment holds no lower
+    # index. The next segment's first index may be lower than this, if a new leader has overwritten
+    # entries that far back.
     first_index: int
     base_term: int  # the term of the entry before first_index
     hard_state: HardState
@@ -216,7 +217,10 @@ def next_record_offset(end: int) -> int:
 
 
 def encode_record(hard_state: HardState | None, *entries: bytes) -> bytes:
-    """Encode one record. ``entries`` are already encoded, and may be split into many buffers."""
+    """Encode one record, which is what one append writes to the log file.
+
+    ``entries`` are buffers that together hold the encoded entries.
+    """
     kind, payload = _ENTRIES, entries
     if hard_state is not None:
         voted_for = (hard_state.voted_for or "").encode()
@@ -300,11 +304,12 @@ def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, in
 
 
 def _classify_bad_header(path: Path, fd: int, offset: int, size_bytes: int) -> Exception:
-    """Return the error for a record header with a wrong checksum: torn or corrupt.
+    """Return TornRecordError or CorruptLogError for a record whose header has a wrong checksum.
 
-    The record is torn only if its first sector was never written, which leaves zeros up to the
-    sector boundary. Later sectors of the same record may exist. But no other record can follow,
-    because only one write is in flight at a time.
+    A record is *torn* if a crash interrupted its write. That explains a bad header only if the
+    record's first sector was never written, and so reads as zeros. Later sectors of the same record
+    may have been written. But no whole record can follow, because only one write is in flight at a
+    time.
     """
     data = os.pread(fd, size_bytes - offset, offset)
     if not _is_zero(data[: SECTOR_BYTES - offset % SECTOR_BYTES]):

@@ -1,8 +1,8 @@
 """The in-memory index of the write-ahead log: maps entries to file positions.
 
-Each append writes consecutive entries as one record. A record may replace the end of the
-log, if entries there conflict with a new leader's. The old bytes stay in their file, so the index
-tells which part of which record still counts.
+Each append writes consecutive entries as one *record*. If a new leader overwrites the end of the
+log, a new record is appended that begins at the first overwritten index. The old bytes stay in
+their file, so the index tells which entries of each record are still valid.
 
 No I/O. The thread that writes to the log changes the index; any thread may query it.
 """
@@ -19,11 +19,12 @@ from raft.core.entries import Entry, HardState
 
 
 class ContiguousRecords(NamedTuple):
-    """Records that lie in one segment, in file order, so that one read gets them all."""
+    """The positions of consecutive records (appends) in one segment file, to be read at once."""
 
     sequence: int  # the segment's sequence number
     offsets: array[int]
-    # For each record: the log index at which its valid entries end (exclusive).
+    # For each record: the log index after its last entry that should be used. Further entries in
+    # the record were overwritten later, or were not asked for.
     bounds: array[int]
     end: int  # offset at which the last record ends
 
@@ -39,7 +40,9 @@ class WalIndex:
     def __init__(self) -> None:
         self.hard_state = HardState(0, None)
         self.base_term = 0  # the term of the entry before the first; 0 if there never was one
-        self.term_runs: list[tuple[int, int]] = []  # (first index, term) of each run of equal terms
+        # The terms of all entries, run-length encoded: (first index, term) for each term in the
+        # log.
+        self.term_runs: list[tuple[int, int]] = []
         # Guards the following fields. For memory work only: never held during disk I/O.
         self._lock = threading.Lock()
         self.first = 1
@@ -50,7 +53,7 @@ class WalIndex:
         self._sizes = array("I")
 
     def validate_record(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
-        """Return why such a record can't be appended next, or None if it can."""
+        """Return why this hard state and these entries can't be appended next, or None."""
         if hard_state is not self.hard_state:
             term, voted_for = self.hard_state
             if hard_state.term < term:
@@ -81,7 +84,11 @@ class WalIndex:
         offset: int,
         size_bytes: int,
     ) -> None:
-        """Index a record that is on disk. It replaces the log from its first index on."""
+        """Add a record (one append) that was written at ``offset`` in the segment ``sequence``.
+
+        If the log already has entries from the record's first index on, they are dropped from the
+        index.
+        """
         self.hard_state = hard_state
         if not entries:
             return
@@ -103,7 +110,7 @@ class WalIndex:
             self.last = entries[-1].index
 
     def reset(self, first: int, base_term: int) -> None:
-        """Empty the index; the entry ``first`` comes next."""
+        """Empty the index. The log continues at ``first``, after an entry of term ``base_term``."""
         self.base_term = base_term
         self.term_runs.clear()
         with self._lock:
@@ -112,9 +119,9 @@ class WalIndex:
             self.first, self.last = first, first - 1
 
     def drop_before(self, index: int, last_sequence: int) -> int:
-        """Forget the segments that hold only entries before ``index``, but not the last segment.
+        """Forget the segments that hold only entries before ``index``, but never the last segment.
 
-        Returns the sequence of the first segment that is left.
+        Return the sequence number of the first segment that is left.
         """
         with self._lock:
             if index > self.last or not self._firsts:
@@ -183,7 +190,10 @@ class WalIndex:
         return runs
 
     def tail_start(self, bytes_max: int) -> int:
-        """Return the first index of the record where the log's last ``bytes_max`` bytes begin."""
+        """Return roughly the index at which the log's last ``bytes_max`` bytes begin.
+
+        The result is rounded down to the first entry of an append.
+        """
         with self._lock:
             row = len(self._sizes)
             while row > 0 and bytes_max > 0:

@@ -43,18 +43,19 @@ def torn_tail_path(path: Path) -> Path:
 
 
 class Segment:
-    """An open segment file.
+    """An open segment file of the log.
 
-    The file is closed when the last reference goes away. So compaction can drop a segment without
-    waiting for its readers.
+    The file is closed only when the last reference to this object goes away. So compaction can
+    delete a segment while other threads are still reading it.
     """
 
     def __init__(self, path: Path, fd: int, first_index: int) -> None:
         self.path = path
         self.fd = fd
         self.first_index = first_index
-        # The offset at which the last record ends. Invariant: the rest of the file holds zeros,
-        # unless ``was_refused`` is set. A refused write may have left some of its bytes there.
+        # The offset at which the last appended data ends. The rest of the file holds only zeros,
+        # unless ``was_refused`` is set: a write that failed, as on a full disk, may have left some
+        # bytes there.
         self.records_end = SEGMENT_HEADER_BYTES
         self.was_refused = False
         self.size_bytes = SEGMENT_HEADER_BYTES  # the file's length
@@ -88,14 +89,17 @@ class WalRecovery:
             self._replay(is_last=header is headers[-1])
         last = self.segments.get(self.last_sequence)
         if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
-            # The last segment is empty, so the node crashed between creating it and writing its
-            # first record. If that record was to replace entries, the segment's first index is
-            # lower than the next append's. So delete the segment. It is created again when needed.
+            # The last segment is empty, so the node crashed right after creating it. If it was
+            # created to overwrite older entries, its first index is too low for the next append. So
+            # delete it. A new segment is created when one is needed.
             disk.unlink(self.segments.pop(self.last_sequence).path)
             self.last_sequence -= 1
 
     def _open_segments(self) -> list[SegmentHeader]:
-        """Open the segments that are not obsolete, and return their headers."""
+        """Open the log's segment files, and return their headers, the oldest first.
+
+        Segments from before the last reset of the log are not opened, but listed in ``obsolete``.
+        """
         paths = sorted(self._directory.glob("log-*.seg"))
         if self._identity is not None and not paths:
             raise CorruptLogError(self._directory, 0, "the log of this member is missing")
@@ -123,12 +127,12 @@ class WalRecovery:
         return headers
 
     def _enter_segment(self, header: SegmentHeader) -> None:
-        """Advance to this segment, after checking that it continues the ones before it."""
+        """Move on to this segment, after checking that it continues the earlier ones."""
         _sequence, _is_reset, first, base_term, hard_state = header
         path = self.segments[header.sequence].path
-        # Start the index afresh at the oldest segment, or at a segment that begins before all
-        # remaining entries and so replaces them all. In both cases the entries before it were
-        # compacted.
+        # Restart the index at this segment's first entry if it is the oldest segment. Also do so if
+        # it begins before all entries found so far, because it then overwrites them all. Either
+        # way, the entries before it have been compacted.
         if self.last_sequence == 0 or first < self.index.first:
             self.index.reset(first, base_term)
         if self.last_sequence == 0:
