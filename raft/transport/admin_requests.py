@@ -18,8 +18,9 @@ from raft.transport.handshake import CONNECT_TIMEOUT_S, NO_CLUSTER, receive_admi
 from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.sockets import refuse_self_connection
 
-# A node of version 0.1.0 does not answer a handshake while it is joining a cluster. The probe must
-# give up before that node stops waiting for the reply to its own join request.
+# This is short because of version 0.1.0. When such a node asks to join the cluster, we probe its
+# address, but it answers no handshake until it has joined. The probe must time out before that node
+# stops waiting for our reply to its join request.
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 
 

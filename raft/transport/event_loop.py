@@ -40,28 +40,30 @@ from raft.util.libc import IS_LINUX, write_without_blocking
 log = logging.getLogger(__name__)
 
 EVENTS_MAX: Final = 256  # the most events per iteration, not counting the peers' sockets
-WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # an eventfd accepts only 8-byte counters
+# What is written to wake the loop: the number 1 in the 8 bytes that an eventfd requires.
+WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)
 SLEEP_S_MAX: Final = 86_400.0  # epoll rejects timeouts as long as a month
 _is_due: Final = attrgetter("is_due")
 
 
 class Step:
-    """A task of one component that the event loop runs only when it has been scheduled.
+    """A recurring task that the event loop runs in those iterations for which it was scheduled.
 
-    Unlike a plain callback, a step has a fixed position in ``EventLoop.steps``, and runs once
-    however often it was scheduled.
+    Unlike plain callbacks, steps always run in the order of ``EventLoop.steps``. A step that was
+    scheduled several times runs only once.
     """
 
     def __init__(self, loop: EventLoop, run: Callable[[], None]) -> None:
         self._loop, self.run = loop, run
         self.is_due = False
-        # The step's owner sets this timer to its earliest deadline, to schedule the step then.
+        # A timer that schedules this step. The code that owns the step sets it to the next time at
+        # which the step has work.
         self.timer = loop.call_at(math.inf, self.schedule)
 
     def schedule(self) -> None:
-        """Run the step in this iteration, or in the next if its position has been passed.
+        """Have the loop run this step soon. Any thread may call this.
 
-        Any thread may call this.
+        The step runs in the current iteration, or in the next if the loop is already past it.
         """
         if not self.is_due:
             self.is_due = True
@@ -74,8 +76,8 @@ class EventLoop:
     def __init__(self, on_fatal: Callable[[BaseException], None], clock: Clock) -> None:
         """``on_fatal`` gets any exception from a callback, just before it kills the thread."""
         self.clock = clock
-        # The second phase of an iteration. It returns the longest time in seconds until the next
-        # iteration, or None to wait for an event.
+        # Called in each iteration, after the callbacks of sockets and timers. It returns the most
+        # seconds that the loop may then sleep, or None to sleep until the next event.
         self.on_iteration: Callable[[], float | None] = _nothing_due
         self.steps: Sequence[Step] = ()  # the application's steps, in the order in which they run
         self._timers = Timers(self.wake)
@@ -92,7 +94,7 @@ class EventLoop:
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
         self._is_sleeping = False
-        self._polled_s = math.inf  # when this iteration began; infinite while the loop waits
+        self._polled_s = math.inf  # when this iteration began; infinite while the loop sleeps
         self.iterations_s = 0.0  # the total duration of finished iterations
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._wakeup_lock = threading.Lock()
@@ -100,7 +102,8 @@ class EventLoop:
         self._blocking_lock = threading.Lock()  # guards the next three fields
         self._blocking_since_s: float | None = None
         self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
-        self._ident: int | None = None  # the id of ``_thread``, once it runs
+        # ``threading.get_ident()`` of the loop's thread, once it runs
+        self._ident: int | None = None
 
     # ---- Any thread ----------------------------------------------------------------------------
 
@@ -146,8 +149,9 @@ class EventLoop:
     ) -> None:
         """Call ``callback`` whenever this socket has something to read, until ``unregister``.
 
-        With HANGUP for ``events``, call it only when the other side stops sending. With
-        ``is_peer``, the callback may also be called when there is nothing to read.
+        If ``events`` is HANGUP, call it only when the other side stops sending. ``is_peer`` marks a
+        connection to another node. Under load those are tried first without asking epoll, so their
+        callbacks may be called when there is nothing to read.
         """
         with self._dispatch_lock:
             if self._is_closed:
@@ -184,7 +188,7 @@ class EventLoop:
         return self.iterations_s + max(0.0, self.clock.now_s() - self._polled_s)
 
     def _is_late(self, now_s: float) -> bool:
-        """Whether the present iteration has taken long, so that sockets may be waiting to be read."""
+        """Whether this iteration has run for so long that data may be waiting unread in sockets."""
         return now_s - self._polled_s > STEP_S_MAX
 
     def replace_thread_if_blocked(self) -> None:
@@ -196,9 +200,11 @@ class EventLoop:
             ):
                 return
             blocked, self._ident = self._thread, None
-            self._is_due = True  # the blocked thread leaves the rest of its iteration undone
-            # Set ``_thread`` before starting the thread. A thread that is not ``_thread`` leaves
-            # the loop.
+            # Have the new thread run an iteration at once, because the blocked thread will not
+            # finish the current one.
+            self._is_due = True
+            # Assign ``_thread`` before starting it. A thread leaves the loop as soon as it sees
+            # that it is not ``_thread``, and the new one must not do so.
             self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
             try:
                 self._thread.start()
@@ -211,7 +217,8 @@ class EventLoop:
         """Stop after one more iteration, and wait for that."""
         self._is_closing = True
         self.wake()
-        # Take the lock, so as not to get a replacement thread that has not been started yet.
+        # Read ``_thread`` under the lock. Otherwise ``replace_thread_if_blocked`` could have
+        # assigned a new thread and not started it yet, and we would not wait for it.
         with self._blocking_lock:
             thread = self._thread
         if thread.ident is not None and thread is not threading.current_thread():
@@ -224,7 +231,8 @@ class EventLoop:
             if self._is_closed:
                 return
             for callback in [*self._callbacks.values()]:
-                # Let each callback notice that its connection has been shut down, and clean up.
+                # Call each socket's callback once more, so that it notices that its connection has
+                # been shut down, and cleans up.
                 callback()
             self.on_iteration()
             self._callbacks.clear()
@@ -269,10 +277,10 @@ class EventLoop:
             began_s = self.end_step(timer.callback, began_s)
 
     def run_steps(self) -> None:
-        """Run the steps that are due. Call this within an iteration.
+        """Run the application's ``steps`` that are scheduled. Call this within an iteration.
 
-        It also clears pending ``wake`` requests, because the rest of this iteration will serve
-        them.
+        It also forgets earlier calls of ``wake``, because the rest of this iteration does the work
+        that they asked for.
         """
         self._is_due = False
         for step in filter(_is_due, self.steps):
@@ -281,7 +289,10 @@ class EventLoop:
             self.end_step(step.run, began_s)
 
     def enter_blocking(self) -> float:
-        """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
+        """Mark the start of work that may take long. Pass the result to ``exit_blocking``.
+
+        If the work takes longer than STEP_S_MAX, a new thread takes over the loop.
+        """
         with self._blocking_lock:
             self._blocking_since_s = since_s = self.clock.now_s()
             return since_s

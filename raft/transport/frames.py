@@ -172,20 +172,24 @@ _IDS = slice(6, _HEADER.size)  # where the three ids stand in a frame
 # 0.1.0 sends no NUL, and takes everything after the host as the name. Other versions before
 # protocol 7 send nothing after the proof, and ignore anything there.
 _HELLO = struct.Struct(">8s?HB")
-_REFUSED = struct.Struct(">8s")  # boot_id; reason follows
-_APPEND_ENTRIES = struct.Struct(">QQQQQ")  # the five numbers; the encoded entries follow
+_REFUSED = struct.Struct(">8s")  # the sender's boot id; the reason follows as text
+# Term, prev_index, prev_term, commit_index and round. The encoded entries follow.
+_APPEND_ENTRIES = struct.Struct(">QQQQQ")
 _append_numbers = attrgetter("term", "prev_index", "prev_term", "commit_index", "round")
-_SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # all but the data, which follows
+_SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # term, snapshot_id, offset, is_last; the data follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
-_LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which follows
-_APP_MESSAGE = struct.Struct(">Q")  # the term; the data follows
-# Term, boot, stream, number, admitted index, count of commands. Their lengths and the commands
-# follow.
+# Term, digest, size_bytes and offset. The data follows.
+_LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")
+_APP_MESSAGE = struct.Struct(">Q")  # the term; the application's data follows
+# A Proposal's term, boot, stream, number and admitted_index, and the count of its commands. The
+# length of each command follows, and then the commands.
 _PROPOSAL = struct.Struct(">QQQQQI")
-_PING = struct.Struct(">QQQQH9?")  # the fields before the padding
-# Sent before a ping's padding if ``hears_leader`` is set. Older versions take it as padding.
+_PING = struct.Struct(">QQQQH9?")  # a Ping's fields from ``term`` to ``reaches_all``
+# This byte is sent before a ping's padding if ``Ping.hears_leader`` is True. Older versions, which
+# lack that field, take it as part of the padding and ignore it.
 _HEARS_LEADER: Final = b"\x01"
-_IS_CHUNK: Final = 1 << 31  # set in a proposed command's length if the command is a chunk
+# In a PROPOSAL frame, this bit is set in a command's length if the command is an ``EntryChunk``.
+_IS_CHUNK: Final = 1 << 31
 _legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
 
@@ -288,7 +292,7 @@ def _build_frame(
 ) -> bytes:
     """Return a frame whose body is ``body`` followed by the buffers in ``more``.
 
-    The buffers are passed separately so that large data is copied only once.
+    Pass large data in ``more`` instead of joining it first, so that it is copied only once.
     """
     length = _FRAME_BYTES_MIN - _LENGTH.size + len(body)
     for buffer in more:
@@ -460,7 +464,7 @@ def _decode_ping(frame: memoryview, sender: MemberId, to: MemberId) -> Ping:
 
 
 def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Proposal:
-    """Decode a PROPOSAL frame. Raises ValueError or struct.error."""
+    """Decode the commands that a follower has forwarded. Raises ValueError or struct.error."""
     *numbers, admitted_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
     lengths = struct.unpack_from(f">{count}I", frame, at)

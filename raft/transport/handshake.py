@@ -48,7 +48,10 @@ def _receive_exactly(sock: socket.socket, count: int, deadline: RealDeadline) ->
 
 
 def receive_admin_frame(sock: socket.socket, frame_type: FrameType, timeout_s: float) -> bytes:
-    """Read an admin request or reply. Raises FrameError, or OSError (also on timeout)."""
+    """Read one frame of an admin request or reply, and return its body.
+
+    Raises FrameError, or OSError (also on timeout).
+    """
     deadline = RealDeadline(timeout_s)
     prefix = _receive_exactly(sock, PREFIX_BYTES, deadline)
     rest = _receive_exactly(sock, admin_frame_remaining_bytes(prefix), deadline)

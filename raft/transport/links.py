@@ -54,8 +54,8 @@ log = logging.getLogger(__name__)
 
 # ``last_error`` begins with this text if the peer refused the handshake.
 REFUSED_PREFIX: Final = "refused by the peer: "
-# Matches the reason with which any version of ``PeerListener`` refuses a connection that is meant
-# for another member.
+# A peer refuses our handshake with this text if it is not the member that we meant to dial. The
+# pattern matches the wording of all versions, and extracts the name of the node that answered.
 _OTHER_MEMBER: Final = re.compile(r"(?P<name>.+?) is member \S+ of cluster \S+, not member ")
 QUEUE_MESSAGES_MAX: Final = 256
 JOINED_BYTES_MAX: Final = 16 << 10  # app messages are joined up to this size, to save system calls
@@ -74,7 +74,7 @@ class _Connection:
         sock.setblocking(False)
         self.sock = sock
         self._stall_s = stall_s
-        self.unsent = memoryview(b"")  # the rest of a partly sent frame, which must go first
+        self.unsent = memoryview(b"")  # the rest of a partly sent frame; it must precede any other
 
     def try_send(self, frame: bytes) -> bool:
         """Send without blocking. Return False if bytes are left over, which ``flush`` must send."""
@@ -82,7 +82,8 @@ class _Connection:
         try:
             sent = send_nonblocking(self.sock, frame)
         except OSError:
-            # The buffer is full, or the connection is broken, which ``flush`` will find too.
+            # Either the socket's buffer is full or the connection is broken. Leave the frame to
+            # ``flush``, which waits in the first case and raises in the second.
             sent = 0
         if sent < len(frame):
             self.unsent = memoryview(frame)[sent:]
@@ -158,7 +159,8 @@ class PeerLink:
         self._app_messages: deque[AppMessage] = deque()
         self._app_messages_bytes = 0
         self.sent_bytes = 0  # the total size of all frames sent
-        # How often the peer may have missed app messages; any thread may read it.
+        # A counter that grows whenever the peer may have missed application messages: when one is
+        # dropped, and at each reconnect. Any thread may read it.
         self.gaps_count = 0
         self._connection: _Connection | None = None  # None while the link is down
         # The peer has accepted the connection, and nothing has shown that it is broken.
@@ -166,8 +168,9 @@ class PeerLink:
         # Held while a thread takes queued messages and sends them, so that they leave in order.
         # Also held while a connection is installed or removed.
         self._sending = threading.Lock()
-        # True if there may be something to send. A sender sets it before it tries to acquire
-        # _sending, and the thread that holds _sending clears it.
+        # True if messages may be waiting. ``send`` sets it before it tries to take _sending. If
+        # another thread holds that lock, that thread sees the flag afterwards and sends the
+        # messages.
         self._due = False
         self._last_error = ""
         self._should_redial = False
@@ -179,10 +182,13 @@ class PeerLink:
         # Only the link's thread changes the remaining fields.
         self._failures = 0  # consecutive failures; they determine the backoff
         self._peer_boot_id = ""  # the boot id of the process that answered last
-        self.peer_version = FIRST_VERSION  # what the peer runs; any thread may read it
-        self.is_authenticated = False  # the peer knows our first secret; any thread may read it
+        self.peer_version = FIRST_VERSION  # the peer's version; any thread may read it
+        # Whether the peer has authenticated with the same secret that this node uses, and not
+        # merely with another accepted one. Any thread may read it.
+        self.is_authenticated = False
         self._fate_unknown = False  # the link broke, and we don't know yet whether the peer died
-        self._redialled_s = -BACKOFF_S_MAX  # when a broken link was last dialled without a pause
+        # When the link last redialled at once after it broke, without backing off.
+        self._redialled_s = -BACKOFF_S_MAX
         self._thread = threading.Thread(
             target=self._run, name=f"raft-peer-{peer.node_id}", daemon=True
         )
@@ -208,13 +214,13 @@ class PeerLink:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the socket is full, so that part of a message waits for it."""
+        """Whether the socket's send buffer is full, so that part of a message is still unsent."""
         connection = self._connection
         return connection is not None and bool(connection.unsent)
 
     @property
     def has_unsent(self) -> bool:
-        """Whether ``stop`` would lose an app message that was posted."""
+        """Whether data still waits to be sent, so ``stop`` could lose an application message."""
         is_busy = bool(self._app_messages) or self._sending.locked() or self.has_backlog
         return self.is_up and is_busy
 
@@ -229,13 +235,16 @@ class PeerLink:
         self.send()
 
     def put(self, message: Message) -> None:
-        """Queue ``message`` for the next ``send``. Takes no lock."""
+        """Queue ``message`` for the next call of ``send``. This takes no lock.
+
+        The message is dropped if the link is down, or if the peer is too old to decode it.
+        """
         if self._connection is not None and self.peer_version.supports(message):
             self._queue.append(message)
 
     @property
     def has_app_backlog(self) -> bool:
-        """Whether the queue of app messages is more than a quarter full."""
+        """Whether the queue of application messages to this peer is more than a quarter full."""
         return self._app_messages_bytes > APP_MESSAGES_BYTES_MAX // 4
 
     def post_app_message(self, app_message: AppMessage) -> None:
@@ -244,9 +253,10 @@ class PeerLink:
         self.send()
 
     def put_app_message(self, app_message: AppMessage) -> None:
-        """Queue an app message for the next ``send``, after the earlier ones.
+        """Queue a message of the application, behind the earlier ones, for the next ``send``.
 
-        It is dropped if the link is down, or the peer too slow or too old.
+        The message is dropped if the link is down, the queue is full, or the peer is too old to
+        decode it.
         """
         if not self.peer_version.supports(app_message):
             return
@@ -263,8 +273,8 @@ class PeerLink:
         """Send the queued messages without blocking. The link's own thread sends the rest."""
         self._due = True
         while self._due and self._connection is not None:
-            # If another thread is sending, leave the work to it. It checks _due again after
-            # releasing the lock.
+            # If another thread is sending, leave our messages to it. That thread checks _due again
+            # after releasing the lock, so it will find them.
             if not self._sending.acquire(blocking=False):
                 return
             try:
@@ -396,11 +406,12 @@ class PeerLink:
             sock.close()
 
     def _detect_peer_death(self, boot_id: str) -> None:
-        """After a broken link, report the peer as dead if ``boot_id`` is not its last process's.
+        """After the link has broken, report the peer as dead if its old process no longer answers.
 
         ``boot_id`` identifies the process that now answers at the peer's port, and is "" if the
-        port refuses connections. A dying process may accept one more connection and then say
-        nothing. So the verdict waits for the first attempt that gets a refusal or an answer.
+        port refuses connections. Call this only for a redial that was refused or answered. A
+        timeout proves nothing, because a dying process may accept one more connection and then say
+        nothing.
         """
         if self._fate_unknown and boot_id != self._peer_boot_id:
             log.info("peer process died node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
@@ -426,9 +437,9 @@ class PeerLink:
     def _send_until_broken(self, connection: _Connection) -> None:
         """Send over the connection until it breaks or the link is closed."""
         self._last_error = ""
-        # Take the send lock, because another thread may still be sending on the old connection. The
-        # queues must not be cleared under it, and it must not take messages meant for the new
-        # connection.
+        # Take the send lock, because another thread may still be sending on the old connection.
+        # Without the lock we could empty the queues while it reads them, or it could take messages
+        # that are meant for the new connection.
         with self._sending, self._app_messages_lock:
             self._queue.clear()
             self._app_messages.clear()
@@ -456,8 +467,9 @@ class PeerLink:
             self.is_up = False
             connection.sock.close()
         self._fate_unknown = True
-        # Redial at once to find out whether the peer has died. But back off if the last immediate
-        # redial was only just now, because the peer may accept every connection and then break it.
+        # Redial at once, to find out quickly whether the peer has died. But do so at most once in
+        # BACKOFF_S_MAX, or a peer that accepts every connection and then breaks it would make this
+        # thread spin.
         now_s = self._loop.clock.now_s()
         if now_s - self._redialled_s >= BACKOFF_S_MAX:
             self._redialled_s = now_s
@@ -507,26 +519,29 @@ def _disconnect_reason(sock: socket.socket) -> str:
 
 
 class PeerLinks(dict[MemberId, PeerLink]):
-    """The links by peer id, and what is known about the peers' processes.
+    """The outbound links by member id, and what is known about whether the peers' processes run.
 
-    It has no lock of its own, so the caller's lock must guard it. Some methods return a function
-    that changes a link. Call that function after releasing the lock.
+    It has no lock of its own, so the caller must hold the node's lock. Methods that would start,
+    stop or redial a link return a function that does so. Call that function after releasing the
+    lock.
     """
 
     def __init__(self, make: Callable[[Member], PeerLink]) -> None:
         super().__init__()
         self._make = make
-        # Peers with a connection to us, and their boot ids.
+        # For each peer that has an inbound connection to us: the random id of its process (boot
+        # id).
         self.connected: dict[MemberId, str] = {}
         self.dead: set[MemberId] = set()  # peers whose port refuses, or has a new process
         self.versions: dict[MemberId, PeerVersion] = {}  # each peer's last known version
         self._due: list[PeerLink] = []
 
     def is_alive(self, member_id: MemberId, *, except_boot_id: str) -> bool:
-        """Whether a connection shows that this peer runs, as a process other than ``except_boot_id``.
+        """Whether a connection shows that this peer runs.
 
-        A connection from a machine that has lost power may still look open, although the peer's
-        port has shown by now that the process is gone.
+        The process with the boot id ``except_boot_id`` does not count. Nor does a peer whose port
+        has shown that its process is gone, because a connection from a machine that lost power may
+        still look open.
         """
         if member_id in self.dead:
             return False
@@ -576,7 +591,10 @@ class PeerLinks(dict[MemberId, PeerLink]):
                 link.post(message)
 
     def take_links_with_messages(self) -> Sequence[PeerLink]:
-        """The links with queued messages. Call ``send`` on each, after letting go of the lock."""
+        """Return the links on which ``put`` has queued messages since the last call.
+
+        Call ``send`` on each of them after releasing the node's lock.
+        """
         due, self._due = self._due, []
         return due
 
@@ -585,7 +603,8 @@ class PeerLinks(dict[MemberId, PeerLink]):
     ) -> list[Callable[[], None]]:
         """Remove the links to peers that are neither members nor in ``needed``.
 
-        Return the functions that stop those links.
+        Return a function for each removed link that stops it. Call those after releasing the node's
+        lock.
         """
         if len(self) < len(membership.members):
             return []  # the usual case: a link to each other member

@@ -66,8 +66,8 @@ UNIDENTIFIED_MAX: Final = 64  # the limit on connections that are still in the h
 SENDERS_MAX: Final = 64
 ACCEPT_PAUSE_S: Final = 1.0
 NUMBER_PATTERN: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # matches numbers and hex ids
-# While ``on_admin_request`` runs: the caller's host, and the member id that it has authenticated
-# with. Each request has its own thread, and so its own value.
+# Tells ``on_admin_request`` who is asking: the caller's host, and the member id that it gave in its
+# authenticated handshake. Each admin request runs on its own thread, and so has its own value.
 ADMIN_CALLER: Final = ContextVar("admin_caller", default=("", ""))
 
 
@@ -93,12 +93,12 @@ class PeerHandler(Protocol):
 
 @dataclass(eq=False, slots=True)
 class _InboundConnection:
-    """A connection to the peer port, from a peer or anybody else."""
+    """A connection accepted at the peer port. Until its handshake ends, it may be from anybody."""
 
     sock: socket.socket
     host: str
     handshake_thread: threading.Thread | None = None
-    # After the handshake:
+    # The following fields are set when the handshake has succeeded.
     hello: Hello | None = None
     is_authenticated: bool = False  # the caller knows the cluster's secret
     decoder: FrameDecoder = field(init=False)
@@ -138,15 +138,15 @@ class PeerListener:
         self.loop = EventLoop(on_fatal, clock)
         self._receiver = SocketReader(APPEND_BYTES_MAX)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
-        self._me = Identity("", "", "")  # this field and the next are set before accepting
+        self._me = Identity("", "", "")  # ``start_accepting`` sets this and _on_invited
         self._on_invited: Callable[[str], None] | None = None
         # Serves the admin request of an authenticated node.
         self.on_admin_request: Callable[[bytes], bytes] = _empty_reply
         self._handler: PeerHandler | None = None  # set before _started
-        self._started = threading.Event()  # also set on close
-        # Held while the handler is told that a connection has opened or closed, so that it learns
-        # of these events in order. Lock order: the event loop's dispatch lock, then _reporting,
-        # then _lock or any lock of the handler.
+        self._started = threading.Event()  # set by ``start``, and by ``close`` to end any waits
+        # Held during calls of the handler's ``on_connected`` and ``on_disconnected``, so that they
+        # come in the right order. Lock order: the event loop's dispatch lock, then _reporting, then
+        # _lock or any lock of the handler.
         self._reporting = threading.Lock()
         # Guards the following fields. It is also held while a socket is closed, so that
         # ``shutdown_socket`` is never called on a closed socket.
@@ -155,13 +155,14 @@ class PeerListener:
         self._connections: set[_InboundConnection] = set()
         self._unidentified: dict[_InboundConnection, None] = {}  # the oldest first
         self._by_sender: dict[MemberId, _InboundConnection] = {}
-        self._logged: dict[str, str] = {}  # the last complaint about each caller
+        # For each caller, the reason for rejecting it that was logged last, to avoid repeating it.
+        self._logged: dict[str, str] = {}
 
     # ---- Thread main ----
 
     @property
     def address(self) -> tuple[str, int]:
-        """The host and port that it listens on."""
+        """The host and port on which this listener accepts connections."""
         host, port = self._listening.getsockname()[:2]
         return host, port
 
@@ -289,9 +290,11 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                # Serve an admin request only if the Hello is addressed to NO_CLUSTER. A probe names
-                # a member instead. Probes also go to untrusted addresses, and an attacker there
-                # could relay the probe's authenticated handshake to this port.
+                # Serve an admin request only if the Hello's receiver is NO_CLUSTER too. A probe,
+                # which only asks who listens at an address, names a member as its receiver. Nodes
+                # send probes to untrusted addresses. An attacker there could relay the probe's
+                # authenticated handshake to this port, and must not gain the right to send admin
+                # requests by that.
                 if (
                     self.auth.server_handshake(sock, hello, answer, timeout_s)
                     and hello.to == NO_CLUSTER
@@ -360,8 +363,9 @@ class PeerListener:
         if hello.cluster_id != me.cluster_id:
             return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
         if hello.to != me.member_id:
-            # Only the caller knows the name of the member that it wanted, so it improves this text:
-            # see ``PeerLink._explain_refusal``.
+            # This node has only the id of the member that the caller wanted. The caller knows that
+            # member's name, and replaces this text with a clearer one: see
+            # ``PeerLink._explain_refusal``.
             return (
                 f"{mine}, not member {hello.to}. If that member is another node, check DNS and its "
                 f"address. If it was {me.node_id} with an earlier data directory, the new member replaces it"

@@ -18,22 +18,29 @@ from typing import Final
 from raft.transport.event_loop import EventLoop, Step
 
 TOKENS_MAX: Final = 64
-# Tokens are added for the time that has passed, so that long iterations do not lower the rate. At
-# this rate, woken threads with little to do hold the GIL about half of the time.
+# The rate at which queued calls are run. Tokens are added by elapsed time and not per iteration, so
+# that long iterations do not lower the rate. If each call wakes a thread with little to do, those
+# threads hold the GIL about half of the time.
 TOKENS_PER_S: Final = 4000
 ITERATION_TOKENS_MIN: Final = 4
-PAUSE_S: Final = 0.001  # the pause between batches, in which the woken threads get the GIL
+# The pause after each group of queued calls. The threads that they have woken get the GIL in it.
+PAUSE_S: Final = 0.001
 
 
 class Pacer:
-    """Limits how many calls run in one iteration. Add its ``step`` to ``EventLoop.steps``."""
+    """Limits how many calls run in one iteration of the event loop, and queues the others.
+
+    Add its ``step`` to ``EventLoop.steps``, which runs the queued calls.
+    """
 
     def __init__(self, loop: EventLoop, iteration_tokens_min: int = ITERATION_TOKENS_MIN) -> None:
         self._loop = loop
         self._iteration_tokens_min = iteration_tokens_min
         self._refilled_s = loop.clock.now_s()  # owner: raft-loop
         self._lock = threading.Lock()  # guards the fields below
-        self._tokens = TOKENS_MAX  # 0 while a call is queued
+        # How many more calls may run at once. It is 0 while any call is queued, so none can
+        # overtake it.
+        self._tokens = TOKENS_MAX
         self._queued: deque[Callable[[], None]] = deque()
         self._is_closed = False
         self.step = Step(loop, self._run_queued)
@@ -65,7 +72,7 @@ class Pacer:
     # ---- Thread raft-loop ----
 
     def _run_queued(self) -> None:
-        """Add tokens, and spend them on queued calls."""
+        """Refill the token bucket for the elapsed time, and run one queued call per token."""
         now_s = self._loop.clock.now_s()
         added = max(self._iteration_tokens_min, int((now_s - self._refilled_s) * TOKENS_PER_S))
         self._refilled_s = now_s

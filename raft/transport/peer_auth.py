@@ -95,10 +95,11 @@ class PeerAuth:
     def client_handshake(
         self, sock: socket.socket, hello: Hello, timeout_s: float, *, require_auth: bool = False
     ) -> Hello | Refused:
-        """Send ``hello`` and authenticate. Returns the reply.
+        """As the side that dials: send ``hello``, authenticate, and return the listener's reply.
 
-        The reply's ``is_authenticated`` tells whether the listener knows our first secret. Raises
-        OSError, FrameError or PeerAuthError.
+        The reply's ``is_authenticated`` is True if the listener has authenticated with the same
+        secret that this node uses, which is the first of its secrets. Raises OSError, FrameError or
+        PeerAuthError.
         """
         known = self._known_secrets()
         hello = replace(hello, nonce=secrets.token_hex(NONCE_BYTES) if known else "")
@@ -114,7 +115,8 @@ class PeerAuth:
                     return replace(answer, is_authenticated=secret == known[0])
         if require_auth or self.is_required():
             raise PeerAuthError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
-        # The listener is waiting for a proof, so send it an empty one.
+        # No secret matched, but authentication is optional. The listener may still be waiting for
+        # our proof of the secret, so send an empty one to finish the handshake.
         if known and answer.nonce:
             sock.sendall(encode_handshake(replace(hello, proof="")))
         return answer

@@ -23,7 +23,10 @@ HANGUP_CHECK_S: Final = 0.05  # how often to check for hangups, which ``poll`` r
 
 
 def open_wakeup_fds() -> tuple[int, int]:
-    """A (read, write) pair of fds for waking the event loop: an eventfd, or a pipe."""
+    """Return a (read, write) pair of descriptors for waking the event loop.
+
+    On Linux both are the same eventfd. Elsewhere they are the ends of a pipe.
+    """
     if IS_LINUX:
         fd = os.eventfd(0, os.EFD_NONBLOCK)
         return fd, fd
@@ -37,13 +40,17 @@ class Poll:
     """The subset of ``select.epoll`` that the loop uses. One thread at a time may ``poll``."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        """``wake`` must interrupt a blocked ``poll``, which does not see new sockets."""
+        """``wake`` must interrupt a ``poll`` that is blocked.
+
+        It is called when a socket is registered, because a running ``poll`` does not see new
+        sockets.
+        """
         self._wake = wake
         self._poll = select.poll()
         self._hangup_fds: set[int] = set()
-        # ``register`` changes the watched sockets and then reads this flag. ``poll`` sets this flag
-        # and then reads the watched sockets. So at least one of them sees the other's change,
-        # without a lock.
+        # True while ``poll`` may be blocked. ``register`` adds its socket and then reads this flag,
+        # while ``poll`` sets the flag and then reads the sockets. So even without a lock, either
+        # ``poll`` sees the new socket or ``register`` wakes it.
         self._waits = False
         self._has_changed = False  # whether the watched sockets changed during ``poll``
 
@@ -64,14 +71,18 @@ class Poll:
         self._has_changed = True
 
     def poll(self, timeout_s: float | None, _events_max: int) -> list[tuple[int, int]]:
-        """Wait for events for up to ``timeout_s``; less while sockets are watched for hangups."""
+        """Wait for events for up to ``timeout_s``, and return them.
+
+        While any socket is watched for a hangup, wait at most HANGUP_CHECK_S, because those sockets
+        have to be checked one by one.
+        """
         self._waits = True
         if self._hangup_fds:
             timeout_s = HANGUP_CHECK_S if timeout_s is None else min(timeout_s, HANGUP_CHECK_S)
         self._has_changed = False
         events = self._poll.poll(None if timeout_s is None else timeout_s * 1000)
-        # If the watched sockets changed during the call, a reported descriptor may belong to
-        # another socket by now. Poll again.
+        # If sockets were registered or unregistered during the wait, a reported descriptor may have
+        # been closed and reused for another socket. So discard the events and poll again.
         while self._has_changed:
             self._has_changed = False
             events = self._poll.poll(0)

@@ -28,7 +28,8 @@ TLS_SEND_BYTES_MAX: Final = 512 * 1024
 # established connection. See tcp_info in tcp(7), and tcp_connection_info in netinet/tcp.h of macOS.
 TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
 KEEP_IDLE = socket.TCP_KEEPIDLE if IS_LINUX else 0x10  # TCP_KEEPALIVE of macOS
-_DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
+# TCP_RXT_CONNDROPTIME of macOS. It does what TCP_USER_TIMEOUT does on Linux, but takes seconds.
+_DROP_TIME = 0x80
 
 # ---- What a kernel may not offer ---------------------------------------------------------------
 
@@ -40,7 +41,7 @@ def set_option(sock: socket.socket, level: int, option: int, value: int | bytes)
 
 
 def tcp_state(sock: socket.socket) -> int | None:
-    """The state of a TCP connection; None if the kernel does not tell."""
+    """Return the kernel's number for the TCP state, such as ESTABLISHED; None if unknown."""
     try:
         return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0]
     except (OSError, IndexError):
@@ -63,7 +64,10 @@ class ListeningSocket(Protocol):
 
 
 class Transport(Protocol):
-    """How nodes reach each other: by ``TCP``, or in the memory of a test (``raft/testing.py``)."""
+    """How nodes listen and connect: over TCP, or over an in-memory network in tests.
+
+    See ``TCP`` below, and ``raft/testing.py``.
+    """
 
     def listen(self, host: str, port: int) -> ListeningSocket:
         """Open a listening socket. Raises AddressError."""
@@ -182,8 +186,8 @@ def configure_socket(sock: socket.socket, silence_s: float) -> None:
         set_option(sock, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(silence_s * 1000))
     elif not IS_LINUX:
         set_option(sock, socket.IPPROTO_TCP, _DROP_TIME, math.ceil(silence_s))
-    # A machine that loses power closes nothing, and neither does a router that forgets a
-    # connection. If we send nothing ourselves, only keepalive shows that the other side is gone.
+    # We get no notice if the other machine loses power, or if a router forgets the connection.
+    # While we send nothing ourselves, only TCP keepalive shows that the other side is gone.
     set_option(sock, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     interval_s = max(1, int(silence_s / 5))
     set_option(sock, socket.IPPROTO_TCP, KEEP_IDLE, 2 * interval_s)
@@ -222,10 +226,10 @@ def is_at_eof(sock: socket.socket) -> bool:
 
 
 def is_closed_by_peer(sock: socket.socket) -> bool:
-    """Whether the other side has closed its direction, or all of the connection.
+    """Whether the other side has closed the connection, or has shut down its sending.
 
-    Where the kernel reports the TCP state, a shutdown of reading on this side does not count, as it
-    would with a poll. On a Unix socket, only a close of both directions is detected.
+    Unlike ``has_hung_up``, this stays False if only our own side has shut down reading, provided
+    that the kernel reports the TCP state. On a Unix socket, only a full close is detected.
     """
     try:
         if sock.family == socket.AF_UNIX:
@@ -264,7 +268,8 @@ def send_nonblocking(sock: socket.socket, data: bytes) -> int:
     """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
     if sock.__class__ is not TlsSocket:
         return send_without_blocking(sock, data)
-    # A TLS socket sends at most one chunk per call, even if the kernel would take more.
+    # ``TlsSocket.send`` encrypts at most 64 KiB per call, even if the kernel would take more. So
+    # call it repeatedly.
     sent = sock.send(data, DONT_WAIT)
     if sent < len(data):
         with contextlib.suppress(BlockingIOError):

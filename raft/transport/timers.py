@@ -19,7 +19,10 @@ class Timer:
         self.when_s = math.inf  # infinite unless it is pending
 
     def reschedule(self, when_s: float) -> None:
-        """Run the callback at this time instead, even if it has run already. Infinity means never."""
+        """Set the time at which the callback runs next; infinity means never.
+
+        This also works on a timer that has already fired.
+        """
         if when_s != self.when_s:
             self._timers.move(self, when_s)
 
@@ -38,7 +41,7 @@ class Timers:
         self.next_s = math.inf  # when the earliest timer is due
 
     def move(self, timer: Timer, when_s: float) -> None:
-        """Set a timer's time, and wake the loop if it would sleep for longer."""
+        """Set a timer's time. If it is now the earliest, wake the loop, which may be sleeping."""
         with self._lock:
             is_earliest = when_s < self.next_s
             self._move_locked(timer, when_s)

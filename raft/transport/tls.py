@@ -30,7 +30,9 @@ from raft.util.libc import DONT_WAIT, send_without_blocking
 from raft.util.text_file import strip_bom
 
 RENEWAL_FRACTION: Final = 0.1  # warn when less than this of a certificate's lifetime is left
-CA_RENEWAL_S_MAX: Final = 30 * 86400.0  # the earliest warning, as a CA may last decades
+# A CA certificate's expiry is announced at most this long in advance. RENEWAL_FRACTION alone would
+# give years of warnings, because a CA may last decades.
+CA_RENEWAL_S_MAX: Final = 30 * 86400.0
 WRONG_PURPOSE: Final = 26  # X509_V_ERR_INVALID_PURPOSE
 HELLO_BYTE: Final = b"\x16"  # the first byte of TLS; no frame or request begins with it
 _RECORD_BYTES: Final = 16 * 1024
@@ -57,8 +59,9 @@ class TlsSocket(socket.socket):
         self._lock = threading.Lock()  # guards the engine
         self._sending = threading.Lock()  # held during a whole send, including network I/O
         self._rest = b""  # encrypted, and yet to be sent
-        # True if the last ``send`` reported one byte less than it encrypted, so that the caller
-        # would call again. The next call must skip that byte.
+        # True if the last ``send`` could not pass all encrypted bytes to the socket. It then
+        # reported one byte less than it had encrypted, to make the caller call again with that
+        # byte. The next ``send`` must skip the byte, because it is already encrypted.
         self._is_byte_owed = False
 
     def handshake(self, timeout_s: float) -> None:
@@ -123,7 +126,9 @@ class TlsSocket(socket.socket):
 
     def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
         if flags & socket.MSG_PEEK:
-            return super().recv(bufsize, flags)  # callers peek only to detect a closed connection
+            # Peek at the encrypted bytes. That is enough, because callers peek only to detect a
+            # closed connection.
+            return super().recv(bufsize, flags)
         while (data := self._decrypt(bufsize)) is None:
             self._feed(super().recv(_CHUNK_BYTES, flags))
         return data
@@ -278,12 +283,14 @@ class Certificates:
         self._refresh()
 
     def server_context(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
-        """Return the context for accepting clients, or for accepting nodes if ``mode`` is None.
+        """Return the TLS context for accepting clients, or other nodes if ``mode`` is None.
 
         ``mode`` says whether clients must present a certificate. Clients get session tickets. Each
         context has its own ticket keys, so a session can be resumed only with the same ``mode``,
-        and only until a TLS file changes. Nodes must present a certificate. They get no tickets,
-        because a node never reads from a connection that it has dialled.
+        and only until a TLS file changes.
+
+        Nodes must always present a certificate. They get no session tickets, because a node expects
+        no data on a connection that it has dialled, and would never read them.
         """
         if mode is None:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
@@ -334,11 +341,11 @@ class Certificates:
         return "; ".join([*found, *self._ca_expiry_warnings(issuer, now_s)])
 
     def _ca_expiry_warnings(self, issuer: object, now_s: float) -> Iterator[str]:
-        """Yield a warning for each CA that expires soon.
+        """Yield a warning for each CA certificate that expires soon.
 
-        ``issuer`` signed this node's certificate. It and the CAs above it are reported even after
-        they have expired. Any other CA in the file may have signed client certificates, and is
-        reported only until it expires, because it may have been replaced by then.
+        ``issuer`` names the CA that signed this node's certificate. That CA and those above it are
+        reported even after they have expired. Any other CA in the file may have signed client
+        certificates. It is reported only until it expires, because it may no longer be in use.
         """
         # The newest certificate of each CA, by subject. During a renewal the file may hold two.
         latest = {each["subject"]: each for each in sorted(self._authorities, key=_expiry_s)}
