@@ -180,7 +180,7 @@ class OldModules:
         return compile(source, name, "exec")
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Use the default module type."""
+        """Return None, which tells the import system to create an ordinary module object."""
 
     def exec_module(self, module: ModuleType) -> None:
         names = vars(import_module(self._moved[module.__name__]))

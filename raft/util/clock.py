@@ -1,10 +1,10 @@
-"""The clock of a node. Every timer, timeout and duration reads it, so that a test can step it.
+"""The clock of a node. All its timers and timeouts read it, so that a test can control time.
 
 It is given to the ``PeerListener``, whose event loop keeps it, and to the state machine. Everything
 else gets it from ``RaftNode.clock``.
 
-Rule 1: a wait may return after some real time, but only this clock decides whether its deadline has
-passed. So while a test's clock stands still, nothing times out.
+Rule 1: a thread that waits may wake up after some real time, but it then asks this clock whether
+its deadline has passed. So while a test's clock stands still, nothing times out.
 Rule 2: waits for the operating system, such as a handshake on a blocking socket or the exit of a
 thread, do not use this clock. They use a ``RealDeadline``, so they end even if the clock stands
 still.
@@ -48,7 +48,9 @@ class Clock:
         # These are fields and not methods, so that ``now_s``, which every request calls, is the
         # builtin function without a wrapper.
         self.now_s = now_s  # monotonic
-        self.steady_ms = steady_ms  # for leases and cluster time, which must count a suspend
+        # Monotonic too, but it keeps running while the machine is suspended. Leases and cluster
+        # time need that.
+        self.steady_ms = steady_ms
         self.wall_ms = wall_ms  # for cluster time
         self.thread_cpu_s = thread_cpu_s  # does not advance while the calling thread waits
 
