@@ -67,7 +67,8 @@ __all__ = [
     "end_process",
 ]
 
-# Cheapest imports first.
+# The modules in which ``__getattr__`` looks for a public name. Those that are cheapest to import
+# come first.
 _MODULES = (
     *("core.version", "core.errors", "core.membership", "core.config", "storage.wal_format"),
     *("transport.tls", "transport.sockets", "core.state_machine", "apply.file_state", "status"),

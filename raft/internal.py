@@ -22,7 +22,7 @@ from raft.util.histogram import LatencyHistogram
 
 
 class CommitProgress(NamedTuple):
-    """How far the log is committed, at one instant."""
+    """A consistent view of how far the log is committed, overall and within given terms."""
 
     term: int  # the current term
     committed_term: int  # the term of the last committed entry
@@ -31,7 +31,7 @@ class CommitProgress(NamedTuple):
 
 
 class InternalApi:
-    """Figures and checks that are cheaper than ``RaftNode.status``, or not in it."""
+    """Statistics and checks of a node that ``RaftNode.status`` lacks, or would be too slow for."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -47,11 +47,15 @@ class InternalApi:
         self._driver.idleness.note_activity()
 
     def pause_cron_if(self, may_pause: Callable[[float], bool]) -> None:
-        """Let an idle leader skip its ``cron`` calls while ``may_pause(seconds)`` returns True."""
+        """Let an idle leader call the application's ``cron`` less often.
+
+        Before a pause, the node calls ``may_pause(seconds)``. That must return True only if
+        ``cron`` would have nothing to propose for so long.
+        """
         self._driver.idleness.may_pause_cron = may_pause
 
     def call_when_idleness_ends(self, resume: Callable[[], None]) -> None:
-        """Call ``resume`` whenever this node stops being idle.
+        """Call ``resume`` whenever this node stops being idle, as when a request arrives.
 
         The node's lock is held during the call, so ``resume`` should only wake a thread.
         """
@@ -97,7 +101,10 @@ class InternalApi:
 
     @property
     def cluster_level(self) -> int:
-        """The application level (``PeerVersion.level``) on which the members have agreed."""
+        """The feature level of the application that all members have agreed to use.
+
+        See ``PeerVersion.level``.
+        """
         return self._driver.machine.level
 
     def availability(self) -> Availability:
@@ -115,7 +122,7 @@ class InternalApi:
             return self._driver.tracker.writable_leader()
 
     def request_deadline_s(self) -> float:
-        """The deadline of a short request that starts now."""
+        """Return when a small request that starts now will time out, by the node's clock."""
         return self._driver.tracker.deadline_s()
 
     @property
@@ -131,7 +138,7 @@ class InternalApi:
     # ---- The log ----
 
     def is_stable(self, index: int) -> bool:
-        """Whether this node has written its log up to ``index``."""
+        """Whether the log is on this node's disk up to ``index``."""
         with self._driver.lock:
             return index <= self._driver.core.log.stable_index
 
@@ -173,12 +180,14 @@ class InternalApi:
         return deepcopy(self._driver.writer.write_durations)
 
     def forget_write_phases(self) -> None:
-        """Free the timestamps of past writes that are kept for ``write_phases``."""
+        """Free the recorded times of disk writes and commits, which ``write_phases`` uses."""
         self._driver.applier.latency_trace.clear()
 
     def write_phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
-        """Split the time from ``began_s`` to ``ended_s`` into the phases of entry ``index``.
+        """Return how a write's latency divides into queueing, disk, replication and applying.
 
-        Return None if the entry is no longer traced, or was written before ``began_s``.
+        The write began at ``began_s``, ended at ``ended_s``, and has its entry at ``index``. Return
+        None if the times of that entry are no longer known, or if it was written before
+        ``began_s``.
         """
         return self._driver.applier.latency_trace.phases(index, began_s, ended_s)

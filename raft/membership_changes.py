@@ -33,8 +33,8 @@ from raft.transport.links import REFUSED_PREFIX
 from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.util.json_input import parse_json
 
-# A placeholder member id for whichever node listens at an address. It must differ from
-# ``NO_CLUSTER``, because a handshake addressed to that id begins an admin request.
+# The member id used to probe an address when it is not known which node listens there. It must
+# differ from ``NO_CLUSTER``, because a handshake addressed to that id begins an admin request.
 UNKNOWN_ID: Final = "f" * 16
 _ROLE_REQUEST: Final = '["role"]'
 _ERRORS: Final = {
@@ -51,7 +51,7 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 def role_reply(*, is_witness: bool) -> bytes:
-    """A node's reply to ``_ROLE_REQUEST``, which a leader sends before adding it."""
+    """Return this node's answer when a leader asks, before adding it, whether it is a witness."""
     return b'"witness"' if is_witness else b'"full"'
 
 
@@ -59,7 +59,7 @@ class MembershipChanger:
     """Adds and removes members from any node, forwarding to the leader."""
 
     def __init__(self, node: RaftNode, auth: PeerAuth, *, forward: bool = True) -> None:
-        """Without ``forward``, ``change`` raises on a follower instead of asking the leader."""
+        """With ``forward=False``, a follower raises NotLeaderError instead of forwarding."""
         self._node = node
         self._forward = forward
         self._auth = auth
@@ -98,7 +98,8 @@ class MembershipChanger:
             failure = parse_json(answer)
         except ConnectionRefusedError as error:
             raise NoLeaderError(f"the leader {leader.node_id} has exited; try again") from error
-        except PeerAuthError as error:  # can happen while the secret is being changed
+        # The two nodes may have different secrets while the cluster's secret is being changed.
+        except PeerAuthError as error:
             raise NotLeaderError(leader) from error
         except (OSError, FrameError, ValueError) as error:
             text = f"the leader {leader.node_id} did not answer ({error}); it is safe to ask again"
@@ -146,7 +147,7 @@ class MembershipChanger:
                 objection = members.reason_not_to_remove(member_id)
                 changed = members.without_member(member_id)
             elif members.get(member_id) is not None:
-                return  # somebody else has just added it
+                return  # another caller has added the newcomer meanwhile
             else:
                 objection, changed = (
                     members.reason_not_to_add(newcomer),
@@ -180,8 +181,8 @@ class MembershipChanger:
                 )
             time.sleep(TICK_S)
         if not before.is_voter(member_id):
-            # The other voters can commit the promotion alone, so the new voter may still lack
-            # entries.
+            # The other voters can commit the new member's promotion without it. So it may be a
+            # voter by now and still lack entries. Wait until it has them.
             self._wait_for_replication(member_id, until_s)
 
     def _wait_for_replication(self, member_id: MemberId, until_s: float) -> None:
@@ -204,8 +205,8 @@ class MembershipChanger:
         hello = self._probe_address(Member(UNKNOWN_ID, address, host, port, port, voter=False))
         if known is not None and known.member_id == hello.sender:
             return known.member_id
-        # Refuse an older node even if the cluster does not use CHUNKS_PROTOCOL yet, because the
-        # members may agree on it at any moment.
+        # Refuse a node that is too old to understand chunked commands, even if the cluster does not
+        # use them yet. The present members may agree to use them at any moment.
         if hello.peer_version.protocol < CHUNKS_PROTOCOL:
             raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
         if (moved := node.membership.get(hello.sender)) is not None:
@@ -244,7 +245,10 @@ class MembershipChanger:
         return answer == role_reply(is_witness=True)
 
     def _probe_address(self, there: Member) -> Hello:
-        """Return the node's Hello. Raises BusyError, or ValueError if it fails authentication."""
+        """Connect to the node at this address, and return its handshake, which says who it is.
+
+        Raises BusyError if no node answers, or ValueError if the node fails authentication.
+        """
         it = f"the node at {there.node_id}"
         try:
             answer = self._node.peers.probe_address(there)

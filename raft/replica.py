@@ -189,7 +189,10 @@ class Replica:
             self._listener.start_accepting(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
-        """Reopen the log after writing to it, because a node starts from what opening read."""
+        """Close and reopen the log. Call this after writing to it and before starting the node.
+
+        A node starts from ``ReplicationLog.recovered``, which holds only what was read at opening.
+        """
         self._disk.close()
         self._disk = self._open_log()
 
@@ -197,7 +200,8 @@ class Replica:
         try:
             self._join(cluster_id)
         except OSError as error:
-            # A disk error, which the listener would mistake for a connection error.
+            # Joining has failed with a disk error, which is fatal. If it were passed on, the
+            # listener would take it for a broken connection and carry on.
             self._fail(error)
 
     def _join(self, cluster_id: str) -> None:
@@ -232,7 +236,7 @@ class Replica:
         self._has_joined.set()
 
     def _due_protocol_upgrade(self) -> Iterator[Sequence[bytes]]:
-        """On the leader: yield the PROTOCOL entry once all members are upgraded."""
+        """On the leader: yield an entry that turns on the newer protocol, once all support it."""
         node = self._node
         if node is None or self._machine.protocol >= CHUNKS_PROTOCOL:
             return
@@ -349,13 +353,15 @@ class Replica:
         with self._use_running_node() as node:
             self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                # The cluster may already support forwarding, and this node may just not have
-                # applied that entry yet. Catch up first.
+                # The members may already have agreed on a protocol that allows forwarding, in an
+                # entry that this node has not applied yet. So catch up before deciding.
                 node.read_barrier(forward_to_leader=True)
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
-                with suppress(AskAgainError):  # it waited for a leader, and there is one now
+                # AskAgainError means that the command had to wait for a leader and was not
+                # executed. There is a leader now, so propose it again.
+                with suppress(AskAgainError):
                     done = node.propose(commands, forward_to_leader=may_follow)
         (result,) = done.results
         if isinstance(result, Failure):
@@ -460,7 +466,8 @@ def _make_peer_auth(
         raise ValueError('the list of secrets is empty: to have none, give ""')
     if tls is not None and tls.authority is None:
         raise ValueError("TLS needs the authority that has signed the nodes' certificates")
-    # Nodes without a secret share the empty one, so that they can exchange admin requests.
+    # A node without a secret uses the empty string as its secret. Admin requests, such as a
+    # forwarded membership change, always need authentication, and two such nodes can then pass it.
     known = [each.encode() for each in secrets]
     return PeerAuth(
         lambda: known,

@@ -94,7 +94,7 @@ class Network:
             self._cuts.clear()
 
     def listen(self, address: tuple[str, int]) -> ListeningSocket:
-        """Open a port. Raises AddressError."""
+        """Return a listening socket for this in-memory address. Raises AddressError if in use."""
         with self._lock:
             if address in self._ports and self._ports[address].is_open:
                 raise PortTakenError(f"can't listen on {address}: the port is in use", address[1])
@@ -186,7 +186,7 @@ class Cluster(Generic[S]):
         self.stop(number)
 
     def isolate(self, *numbers: int) -> None:
-        """Cut these nodes off from all others, until ``heal``."""
+        """Cut these nodes off from all others until ``heal``. They still reach each other."""
         if unknown := set(numbers) - self._numbers:
             raise ValueError(f"there is no node {min(unknown)}")
         for number in numbers:
