@@ -1,10 +1,11 @@
-"""``ExpiryIndex``: key names in the order of their expiries, in chunks.
+"""``ExpiryIndex``: key names, sorted by their expiry times.
 
-The index is exact: a new expiry replaces the old one, so there is nothing stale to clean up. An
-entry takes about 21 bytes, because it shares the name object with the key table.
+The index is exact: a key's new expiry replaces its old one, so there are no stale entries to clean
+up. An entry takes about 21 bytes, because the index and the key table share one copy of each name.
 
-A chunk is a tuple of names and an array of their expiries. Tuples are used because the garbage
-collector skips tuples of bytes. It would walk lists, which takes 0.1 s for a million names.
+The sorted sequence is cut into short *chunks*, each a tuple of names and an array of their
+expiries. Tuples are used because the garbage collector skips tuples of bytes. It would walk lists,
+which takes 0.1 s for a million names.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from typing import Any, Final
 
 from kvstore.data.table.moved_objects import Originals, move_bytes, move_int
 
-# Chunks are short, because each change copies the chunk's tuple.
+# The most entries in one chunk of the index. It is small, because adding or removing an entry
+# copies the whole chunk.
 CHUNK_MAX: Final = 64
 _CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter chunk is merged with a neighbour
 _LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
-# ``load`` sorts about _SAMPLE_STEP * _SAMPLES_PER_PART entries at a time. That many fit into the
-# processor's cache.
+# ``load`` sorts the entries in batches of about _SAMPLE_STEP * _SAMPLES_PER_PART, so that each
+# batch fits into the processor's cache.
 _SAMPLE_STEP: Final = 256
 _SAMPLES_PER_PART: Final = 16
 
@@ -34,11 +36,13 @@ class ExpiryIndex:
 
     def __init__(self) -> None:
         self.count = 0
-        # The chunks, as two parallel lists. There is always at least one chunk. Within a chunk,
-        # entries with equal expiries are in any order.
+        # The entries are stored in chunks: ``_names[i]`` and ``_expiries[i]`` together are chunk i.
+        # There is always at least one chunk. Within a chunk, entries with equal expiries are in any
+        # order.
         self._names: list[tuple[bytes, ...]] = [()]
         self._expiries: list[array[int]] = [array("q")]
-        # The lower bound of each chunk except the first, as a name and an expiry.
+        # The (expiry, name) at which each chunk begins, for finding an entry's chunk by bisection.
+        # The first chunk has no such bound.
         self._bound_names: list[bytes] = []
         self._bound_expiries: list[int] = []
 
@@ -73,7 +77,10 @@ class ExpiryIndex:
             self._split(chunk)
 
     def remove(self, expiry: int, name: bytes) -> bytes:
-        """Remove an existing entry. Return its name object, which the caller can reuse."""
+        """Remove an existing entry, and return the ``bytes`` object in which its name was stored.
+
+        A caller that adds the name again can reuse that object, rather than keep a second copy.
+        """
         chunk = self._chunk_of(expiry, name)
         names, expiries = self._names[chunk], self._expiries[chunk]
         # The common case: keys are often removed in the order in which they were added.
@@ -90,16 +97,17 @@ class ExpiryIndex:
         return names[at]
 
     def replace_name(self, expiry: int, name: bytes) -> None:
-        """Replace the name object of an existing entry with the equal object ``name``."""
+        """Make an existing entry use the object ``name``, so that the old copy can be freed."""
         chunk = self._chunk_of(expiry, name)
         names = self._names[chunk]
         at = names.index(name, bisect_left(self._expiries[chunk], expiry))
         self._names[chunk] = (*names[:at], name, *names[at + 1 :])
 
     def defragment(self, first: int, count: int, *, moves_names: bool) -> Originals:
-        """Copy ``count`` chunks, from index ``first`` on, to new memory.
+        """Reallocate ``count`` chunks, from index ``first`` on, to defragment memory.
 
-        Return the replaced objects, or an empty tuple if ``first`` is past the last chunk.
+        Return the old objects for the caller to free, or an empty tuple if ``first`` is past the
+        last chunk.
         """
         originals: list[object] = []
         for chunk in range(first, min(first + count, len(self._names))):
@@ -117,8 +125,8 @@ class ExpiryIndex:
     def _split(self, chunk: int) -> None:
         names, expiries = [*self._names[chunk]], self._expiries[chunk]
         half = len(names) // 2
-        # Entries with equal expiries are unordered within a chunk. Sort those around the split by
-        # name, so that each lands on the correct side of the new bound.
+        # An entry's chunk is found by (expiry, name), but within a chunk equal expiries are in any
+        # order. So sort the entries that share the middle expiry by name before cutting there.
         equal = slice(bisect_left(expiries, expiries[half]), bisect_right(expiries, expiries[half]))
         names[equal] = sorted(names[equal])
         self._names[chunk : chunk + 1] = tuple(names[:half]), tuple(names[half:])
@@ -149,8 +157,8 @@ class ExpiryIndex:
         expiries, names = array("q", [expiries[at] for at in order]), [names[at] for at in order]
         sorted_to = 0
         for start in range(0, len(names), _LOADED_CHUNK):
-            # Where entries with equal expiries span the start of a chunk, sort them by name, so
-            # that each lands on the correct side of the chunk's bound.
+            # An entry's chunk is found by (expiry, name). So if a chunk begins in the middle of a
+            # run of equal expiries, that run must be sorted by name.
             if start >= sorted_to:
                 first = bisect_left(expiries, expiries[start], sorted_to, start)
                 sorted_to = bisect_right(expiries, expiries[start], start)
@@ -184,8 +192,8 @@ class ExpiryIndex:
 
     def draw(self, uniform: Callable[[], float]) -> bytes:
         """Return a random name. The index must not be empty. ``uniform`` returns numbers in [0, 1)."""
-        # Treat all chunks as equally long, and retry if the draw is beyond a chunk's real end. That
-        # makes all names equally likely.
+        # Pick a random chunk and a random slot, as if all chunks were full, and retry if the slot
+        # is empty. That makes all names equally likely, although the chunks differ in length.
         slots = min(self.count, CHUNK_MAX)
         while True:
             chunk, at = divmod(int(uniform() * slots * len(self._names)), slots)
@@ -206,17 +214,18 @@ class ExpiryIndex:
         return found
 
     def parts(self) -> list[list[Any]]:
-        """The lists that hold the index's memory, for ``LazyFree``."""
+        """Return the index's internal lists, for ``LazyFree`` to free a little at a time."""
         return [self._bound_names, self._names, self._expiries]
 
 
 def _partition(
     expiries: array[int], names: Sequence[bytes]
 ) -> Iterator[tuple[list[int], list[bytes]]]:
-    """Divide entries into ascending ranges of expiries, by the quantiles of a sample.
+    """Split the entries into groups of similar size, each expiring later than the one before.
 
-    The caller sorts each range separately. A single sort of all entries would hold the GIL, and
-    stall a running node that installs a snapshot.
+    The limits between the groups come from a sample of the expiries. The caller sorts each group
+    separately. A single sort of all entries would hold the GIL for so long that it would stall a
+    node that installs a snapshot.
     """
     bounds = sorted(expiries[::_SAMPLE_STEP])[_SAMPLES_PER_PART::_SAMPLES_PER_PART]
     parts = [(array("q"), list[bytes]()) for _ in range(len(bounds) + 1)]

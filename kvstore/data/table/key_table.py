@@ -1,12 +1,14 @@
-"""``KeyTable``: the records of one database's keys, and the indexes on them.
+"""``KeyTable``: the in-memory hash table of one database's keys, and the indexes on them.
+
+Each key maps to its *record*: its version, expiry and value, packed into one ``bytes`` object.
 
 A dict grows by copying all its entries in one step, which would stall the node. So a large table is
 split into SHARDS dicts, and the top bits of a key's CRC-32 select its shard. Unlike ``hash``, the
 CRC is the same on all nodes, so it also serves as SCAN's order. A small table is one dict, which
 keeps its keys in the order of their creation.
 
-The table knows nothing of commands, time or blocks. Those are handled by
-``kvstore/data/engine/keyspace.py``. The caller holds the store lock.
+The table knows nothing of commands, of time, or of how large values are stored. Those are handled
+by ``kvstore/data/engine/keyspace.py``. The caller holds the store lock.
 """
 
 from __future__ import annotations
@@ -39,34 +41,43 @@ from kvstore.data.table.scan_order import POSITION_BITS, POSITIONS, ScanOrder
 _SHARD_BITS: Final = 9
 SHARDS: Final = 1 << _SHARD_BITS
 SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
-UNSHARDED_KEYS_MAX: Final = 8192  # splitting this many keys into shards takes 2 ms
-_MOVED_KEYS: Final = 100  # index entries per step of defragmentation
-_PROBES_MAX: Final = 16_000  # keys that one ``external_page`` examines, in about 2 ms
+# A table with more keys than this is split into shards. At this size, the split takes 2 ms.
+UNSHARDED_KEYS_MAX: Final = 8192
+_MOVED_KEYS: Final = 100  # keys whose index entries one step of defragmentation updates
+# One call of ``external_page`` stops after examining about this many keys, which takes 2 ms.
+_PROBES_MAX: Final = 16_000
 
 Row = tuple[bytes, int, int, bytes | str]  # key, version, expiry (0: none), value
 
 
 class _NoLiveStringError(Exception):
-    """A bulk lookup met a key that has expired, or is not an inline string."""
+    """Aborts ``live_strings`` at an expired key, a collection or a very long string."""
 
 
 class KeyTable:
-    """A mapping of keys to their rows. No change takes time in proportion to the table's size."""
+    """Maps each key to its version, expiry and value.
+
+    No change takes time in proportion to the table's size.
+    """
 
     def __init__(self) -> None:
         self.count = 0
-        self.text_count = 0  # the number of keys whose value is a packed ``str``
-        # The records by key: one dict, or SHARDS of them.
+        self.text_count = 0  # the number of keys that hold a collection or a very long string
+        # The dicts that map each key to its encoded version, expiry and value. A small table has
+        # one dict, and a large table has SHARDS of them.
         self.shards: list[dict[bytes, bytes]] = [{}]
-        # The dict for each value of ``crc32(key) >> SHARD_SHIFT``. In a small table all entries are
-        # the same dict, so lookups need not check whether the table is sharded.
+        # ``shard_at[crc32(key) >> SHARD_SHIFT]`` is the dict that holds ``key``. In a small table
+        # all items of this list are the same dict, so lookups need not check whether the table is
+        # sharded.
         self.shard_at = self.shards * SHARDS
-        # The long strings that are stored outside their (SHARED) records, by shard number and key.
+        # String values longer than EMBEDDED_BYTES_MAX, by shard number and key. They are kept as
+        # objects of their own, so that a read can return one without copying it.
         self._shared: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         self.expiries = ExpiryIndex()
         self._scan_order: ScanOrder | None = None  # exists only while SCAN is in use
         # ---- Maintained by the keyspace, which knows what is in a value ----
-        self.field_expiries = ExpiryIndex()  # the earliest field expiries of each hash
+        # The hashes that have expiring fields, sorted by when their next field expires.
+        self.field_expiries = ExpiryIndex()
         self.expiring_hashes_count = 0
         # This is a dict rather than a set, because the garbage collector skips dicts of bytes.
         self.keys_with_blocks: dict[bytes, None] = {}
@@ -87,14 +98,15 @@ class KeyTable:
     # ---- Reads ----
 
     def row(self, key: bytes) -> Row | None:
-        """A key's row; None if there is no such key."""
+        """Return (key, version, expiry, value), or None if there is no such key."""
         record = self.shard_at[crc32(key) >> SHARD_SHIFT].get(key)
         return None if record is None else self.decode(key, record)
 
     def stored(self, key: bytes) -> list[bytes]:
-        """Return a list with a key's record, plus its string if that is stored outside the record.
+        """Return a key's data without decoding it: ``[record]``, or ``[]`` if the key is missing.
 
-        The list is empty if there is no such key.
+        The record is the key's encoded version, expiry and value. A long string is stored
+        separately, and then the result is ``[record, string]``.
         """
         number = crc32(key) >> SHARD_SHIFT
         record = self.shard_at[number].get(key)
@@ -106,10 +118,10 @@ class KeyTable:
         return (self.decode(*item) for shard in self.shards for item in shard.items())
 
     def decode(self, key: bytes, record: bytes, shared: bytes = b"") -> Row:
-        """Decode a key's record into (key, version, expiry, value).
+        """Decode the bytes that the table stores for a key into (key, version, expiry, value).
 
-        A SHARED record does not contain its string. If the record comes from another table, pass
-        the string as ``shared``.
+        A long string (kind SHARED) is not part of ``record``, and is looked up in this table. If
+        ``record`` comes from another table, pass the string as ``shared``.
         """
         if record[0] & EXPIRES:
             kind, expiry, version = unpack_expiring_header(record)
@@ -133,7 +145,8 @@ class KeyTable:
     ) -> tuple[list[bytes | None], int] | None:
         """Return the string value of each key (None if missing), and the number of missing keys.
 
-        Return None instead if any key has expired, or holds anything but an inline string.
+        Give up and return None if any key has expired, or holds a collection or a string so long
+        that it is split into blocks.
         """
         low, high = live_string_bounds(now_ms, unix_ms) if self.expiries.count else (b"", b"")
         shard_at, missing = self.shard_at, list[bytes]()
@@ -168,20 +181,22 @@ class KeyTable:
     def external_page(
         self, position: int, keys_max: int, string_bytes_min: int
     ) -> tuple[list[bytes], int]:
-        """Return a page of the keys whose value is outside their record, and the next cursor.
+        """Return one page of a scan over only the keys with large values, and the next cursor.
 
-        These are the keys with blocks, and the SHARED strings of at least ``string_bytes_min``. The
-        cursor works as in ``ScanOrder.page``. A page may be empty even if more keys follow.
+        The scan finds the values that are split into blocks, and the separately stored strings of
+        at least ``string_bytes_min`` bytes. The cursor works as in ``ScanOrder.page``. A page may
+        be empty even if more keys follow.
         """
         found: list[bytes] = []
-        # Each dict covers ``span`` shard numbers: one in a sharded table, and all in a small table.
+        # ``span`` is how many consecutive items of ``shard_at`` are the same dict: 1 in a sharded
+        # table, and all of them in a small table.
         span, probes = SHARDS // len(self.shards), 0
-        # Stop once the page is half full. The next shard might not fit completely, and would then
-        # have to be examined again for the next page.
+        # Start no further shard once the page is half full. If only some of that shard's keys
+        # fitted into the page, the next call would have to examine the whole shard again.
         while position < POSITIONS and 2 * len(found) < keys_max and probes < _PROBES_MAX:
             first = (position >> SHARD_SHIFT) // span * span
             shard, end = self.shard_at[first], first + span << SHARD_SHIFT
-            # ``&`` iterates over the smaller side
+            # This is fast if either dict is small, because ``&`` iterates over the smaller one.
             names = shard.keys() & self.keys_with_blocks.keys()
             probes += min(len(shard), len(self.keys_with_blocks))
             for strings in filter(None, map(self._shared.get, range(first, first + span))):
@@ -203,7 +218,10 @@ class KeyTable:
         return next(islice(shard, below(len(shard)), None)) if shard else None
 
     def copy(self, without: Iterable[bytes]) -> KeyTable:
-        """Return a copy that lacks the keys in ``without``. It has no indexes, so it is read-only."""
+        """Return a copy of the table without the keys in ``without``.
+
+        The indexes are not copied, so the copy must not be changed.
+        """
         copy = KeyTable()
         copy.count, copy.shards = self.count, [shard.copy() for shard in self.shards]
         copy.shard_at = copy.shards * (SHARDS // len(self.shards))
@@ -214,14 +232,14 @@ class KeyTable:
         return copy
 
     def parts(self) -> list[list[Any]]:
-        """Lists of the containers that hold the table's memory, for ``LazyFree``."""
+        """Return the table's internal containers, for ``LazyFree`` to free one at a time."""
         indexes = *self.expiries.parts(), *self.field_expiries.parts()
         return [[*self._shared.values()], *indexes, self.shards]
 
     # ---- Changes ----
 
     def put(self, key: bytes, version: int, expiry: int, value: bytes | str) -> Row | None:
-        """Set a key. Returns its former row."""
+        """Set a key. Return its former (key, version, expiry, value), or None if it is new."""
         number = crc32(key) >> SHARD_SHIFT
         shard = self.shard_at[number]
         old, old_expiry = None, 0
@@ -234,8 +252,9 @@ class KeyTable:
             if old_expiry:
                 key = self.expiries.remove(old_expiry, key)
             elif old is not None and len(self.shards) > 1:
-                # A dict keeps its old key object on assignment. Delete the entry first, so that the
-                # dict and the expiry index share one copy of the name.
+                # The key is getting an expiry. Assigning to an existing dict entry would keep the
+                # old copy of the name, while the expiry index stores the new copy. Delete the entry
+                # first, so that both share one copy.
                 del shard[key]
             if expiry:
                 self.expiries.add(expiry, key)
@@ -266,14 +285,14 @@ class KeyTable:
         self._scan_order = None
 
     def remove_name(self, key: bytes) -> None:
-        """Remove a key that ``put_names`` added, and that has not been changed since."""
+        """Remove a placeholder key that ``put_names`` added. It must not have been set since."""
         del self.shard_at[crc32(key) >> SHARD_SHIFT][key]
         self.count -= 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
             self._scan_order = None
 
     def count_new_key(self, key: bytes) -> None:
-        """Account for a key that has just been added to its shard."""
+        """Update the key count and SCAN's order after a key was inserted directly into its dict."""
         self.count += 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=True):
             self._scan_order = None
@@ -281,7 +300,7 @@ class KeyTable:
             self._split()
 
     def pop(self, key: bytes) -> Row:
-        """Remove a key that is there. Returns its row."""
+        """Remove a key, which must exist, and return its (key, version, expiry, value)."""
         record = self.shard_at[crc32(key) >> SHARD_SHIFT].pop(key)
         row = self.decode(key, record)
         if record[0] >= TEXT:
@@ -308,9 +327,9 @@ class KeyTable:
         self._scan_order = None
 
     def defragment_shard(self, number: int) -> Iterator[Originals]:
-        """Copy the keys and values of one shard to new memory, in steps, keeping their order.
+        """Reallocate the keys and values of one shard, in steps, to defragment memory.
 
-        Yields the replaced objects.
+        The keys keep their order. Each step yields the old objects, for the caller to free.
         """
         old, span = self.shards[number], SHARDS // len(self.shards)
         names = [*map(move_bytes, old)]
@@ -324,12 +343,13 @@ class KeyTable:
             yield ()
 
     def _move_indexed(self, names: Sequence[bytes]) -> None:
-        """Make the indexes refer to these new name objects, and copy their SHARED strings.
+        """Update the indexes after defragmentation has reallocated these key names.
 
-        This is a step of defragmentation.
+        The indexes must refer to the new objects, or they would keep the old ones alive. The keys'
+        separately stored strings are reallocated too.
         """
-        # Keep the old strings alive until the end. Otherwise each copy would be allocated in the
-        # hole that the previous string just left.
+        # Keep the old strings alive until the end. Otherwise each new string would be allocated in
+        # the gap that the previous old string just left, and memory would stay fragmented.
         originals = []
         for key in names:
             number = crc32(key) >> SHARD_SHIFT
@@ -349,10 +369,11 @@ class KeyTable:
         plain_texts: Container[str],
         on_text: Callable[[bytes, str], None],
     ) -> tuple[int, int]:
-        """Fill an empty table. Return (sum of the record hashes, bytes of all keys and values).
+        """Fill an empty table. Return (sum of the keys' hashes, bytes of all keys and values).
 
-        ``on_text`` is called for each packed (``str``) value, unless its first two characters are
-        in ``plain_texts``. Raises TypeError, ValueError or struct.error for a malformed row.
+        ``on_text`` lets the caller index the values of type ``str``, which are collections and very
+        long strings. It is skipped for a value whose first two characters are in ``plain_texts``.
+        Raises TypeError, ValueError or struct.error for a malformed row.
         """
         total = size_bytes = count = text_count = 0
         names, expiries, shard_at = list[bytes](), array("q"), self.shard_at

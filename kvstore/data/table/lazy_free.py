@@ -1,4 +1,4 @@
-"""``LazyFree``: frees the keys of a flushed database, and large deleted values, a slice at a time.
+"""``LazyFree``: frees the memory of FLUSHDB's keys, and of large deleted values, in small steps.
 
 Python frees a container in one step, during which no other thread runs. That takes half a second
 for two million keys. So this class keeps the inner containers of a deleted table or value alive,
@@ -24,8 +24,9 @@ class LazyFree:
 
     def __init__(self) -> None:
         self._jobs: deque[Iterator[int]] = deque()
-        # Until ``step`` is first called, nothing is queued and memory is freed at once. It is never
-        # called in a script worker or an offline tool, nor while a node starts.
+        # Until ``step`` is first called, nothing is queued and memory is freed at once. Otherwise
+        # the queue would only grow where nobody calls ``step``: in the process that runs scripts,
+        # in offline tools, and while a node starts.
         self._is_stepped = False
 
     def add(self, job: Iterator[int]) -> None:
@@ -34,7 +35,10 @@ class LazyFree:
             self._jobs.append(job)
 
     def add_when_unused(self, table: KeyTable) -> None:
-        """Queue a table's contents for freeing once nothing, not even a running save, uses it."""
+        """Free a table in steps, once the last reference to it is gone.
+
+        A save that is in progress may still be reading the table.
+        """
         if self._is_stepped and table.is_sharded:
             finalize(table, self._jobs.extend, [*map(release, table.parts())]).atexit = False
 
@@ -43,7 +47,7 @@ class LazyFree:
         return bool(self._jobs)
 
     def step(self) -> None:
-        """Free about STEP_ITEMS items. Other threads can run after each container."""
+        """Free about STEP_ITEMS items, in pieces, so that other threads can get the GIL."""
         self._is_stepped, left = True, STEP_ITEMS
         while self._jobs and left > 0:
             if (count := next(self._jobs[0], None)) is None:
@@ -53,9 +57,10 @@ class LazyFree:
 
 
 def release(containers: list[Any]) -> Iterator[int]:
-    """Pop the containers off a list one by one, and yield the length of each.
+    """Drop the references in ``containers`` one by one, and yield the length of each container.
 
-    The containers themselves are not modified, so anyone else who refers to one can still use it.
+    That frees a container unless someone else refers to it. It is not emptied, so they can go on
+    using it.
     """
     while containers:
         yield len(containers.pop())

@@ -1,8 +1,9 @@
-"""Copies of objects at new addresses, for ``kvstore/memory/defragmenter.py``.
+"""Helpers that reallocate objects, for ``kvstore/memory/defragmenter.py``.
 
-To *move* an object is to replace it with such a copy. Each step of defragmentation moves some
-objects, and returns the *originals* that are in Python's own arenas. The defragmenter decides when
-to free those.
+To *move* an object is to replace it with an equal copy at a new address. Python allocates small
+objects from *arenas* of 1 MiB, and can release an arena only when it is empty. Each step of
+defragmentation moves some objects, and returns the small *originals*. The defragmenter decides when
+to free them, which influences where Python puts the next copies.
 """
 
 from __future__ import annotations
@@ -10,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-# The longest ``bytes`` that Python keeps in its arenas. Longer ones are in the C library's heap.
+# The longest ``bytes`` that Python's small-object allocator handles. Longer ones come from malloc.
 ARENA_BYTES_MAX: Final = 479
-# Objects of this size or more are not moved. Deleting one frees mostly whole pages, which the C
-# library can return to the system without defragmentation.
+# Defragmentation leaves objects of this size or more where they are. Deleting such an object frees
+# mostly whole pages, which malloc can return to the system anyway.
 _UNMOVED_BYTES_MIN: Final = 16 * 1024
 
 Originals = tuple[object, ...]

@@ -1,6 +1,7 @@
-"""The hash of one key. The state hash is the sum of these hashes.
+"""The hash of one key, with its value, version and expiry.
 
-Nodes of different versions compare their state hashes, so these functions must never change.
+Nodes check that their data is identical by comparing the sum of these hashes. During an upgrade,
+nodes of different releases do so too, so these functions must never change.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ RecordHash = Callable[[bytes, bytes | str, int, int], int]  # (key, value, versi
 
 
 def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
-    """Hash a key with its value, version and expiry, for cluster levels above 1.
+    """Hash a key with its value, version and expiry. Only clusters at level 1 use another hash.
 
     The hash detects bugs and bad memory, not attacks. It includes the key's length, because
     otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``.
     """
-    # For a packed value the hash is linear in the version, so a new version needs no new CRC.
+    # A ``str`` is a collection or a very long string. Its version is added outside the CRC, so a
+    # write that changes only the version can update the hash without computing the CRC again.
     if type(value) is str:
         weight = version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
@@ -28,9 +30,10 @@ def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
 
 
 def version_hash_multiplier(key: bytes) -> int:
-    """Return the odd factor by which a key's version enters its hash.
+    """Return the odd number by which ``record_hash`` multiplies this key's version.
 
-    The factor depends on the key, so that the state hash changes if two keys swap their versions.
+    Each key has its own multiplier. With a common one, the sum of all keys' hashes would stay the
+    same if two keys swapped their versions.
     """
     return crc32(key, len(key)) | 1
 

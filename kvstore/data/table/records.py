@@ -1,10 +1,10 @@
-"""The *record* of a key: its version, expiry and value in one ``bytes`` object.
+"""The *record* of a key: its version, expiry and value, packed into one ``bytes`` object.
 
-    kind (1 byte) | expiry (8, only if the kind has EXPIRES) | version (8) | value
+    kind (1 byte) | expiry (8 bytes, only if the key has one) | version (8 bytes) | value
 
-Storing the three as separate objects, in three dicts, would take 150 bytes more per key. A tuple
-would make the garbage collector visit every key. Records exist only in memory. On disk, a key is a
-row with separate fields.
+Storing version, expiry and value as separate objects, in three dicts, would take 150 bytes more per
+key. Storing them as a tuple would make the garbage collector visit every key. Records exist only in
+memory. On disk, a key is a row with separate fields.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-# The kinds of record: STRING, TEXT and SHARED. EXPIRES is a flag that can be added to each.
+# The first byte of a key's record says what the key holds: STRING (a short string), TEXT or SHARED.
+# The flag EXPIRES is added if the key has an expiry.
 STRING: Final = 0
 EXPIRES: Final = 1
-TEXT: Final = 2  # a packed ``str``: see ``kvstore/data/engine/value_types.py``
-SHARED: Final = 4  # a string that is stored outside its record, so that reads can share it
+# A collection or a very long string, encoded as in ``kvstore/data/engine/value_types.py``.
+TEXT: Final = 2
+SHARED: Final = 4  # a long string, kept as a separate object so that reads need not copy it
 
-# A string up to this size is embedded in its record, and each read copies it out. A longer string
-# is SHARED instead. Otherwise a few kilobytes of GET requests could allocate gigabytes of copies.
+# A string up to this size is stored together with its key's version and expiry, so each read has to
+# copy it out. A longer string is a separate object, which all reads share. Otherwise a few
+# kilobytes of pipelined GETs could allocate gigabytes of copies.
 EMBEDDED_BYTES_MAX: Final = 1024
 
 _HEADER: Final = struct.Struct(">Bq")
@@ -33,11 +36,12 @@ unpack_expiring_header: Final = _EXPIRING_HEADER.unpack_from
 
 
 def live_string_bounds(now_ms: int, unix_ms: int) -> tuple[bytes, bytes]:
-    """Return (low, high) for a quick test of whether a key is a live string with an expiry.
+    """Return (low, high), with which a record can be tested for expiry without decoding it.
 
-    ``low <= record < high`` holds exactly for the STRING records whose expiry has not passed. That
-    includes expiries in Unix time: they are negative, so their bytes sort after those in cluster
-    time, with the latest expiry first.
+    ``low <= record < high`` holds exactly if the record is a short string with an expiry that has
+    not passed. That works because a record begins with its kind and its big-endian expiry. An
+    expiry given in Unix time is stored negated, so it sorts after all positive ones, and reaches
+    ``high`` when it passes.
     """
     kind = STRING | EXPIRES
     return pack_header(kind, now_ms + 1), pack_header(kind, -max(unix_ms, 1))

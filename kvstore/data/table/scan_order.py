@@ -1,11 +1,13 @@
-"""The keys in an order that all nodes share, for SCAN.
+"""The order in which SCAN returns keys. It is the same on all nodes.
 
-A key's position is the CRC-32 of its name. SCAN returns the keys in a range of positions, and its
-cursor is the next position: 0 at the start, and 0 again at the end. So a scan can continue on any
-node, at any time, and never misses a key that exists throughout. No state is kept for a client.
+A key's *position* is the CRC-32 of its name. One SCAN returns a *page*, the keys in a range of
+positions. Its cursor is the next position: 0 at the start, and 0 again at the end. So a scan can
+continue on any node, at any time, and never misses a key that exists throughout. No state is kept
+for a client.
 
-Each shard of the key table covers a range of positions, so a page has to sort at most two shards.
-Where a page ends differs between nodes, so it must not affect how a log entry is applied.
+Each shard of the key table covers a range of positions. So only the shards in which a page begins
+and ends have to be sorted. Where a page ends differs between nodes, so it must not affect how a log
+entry is applied.
 """
 
 from __future__ import annotations
@@ -19,13 +21,13 @@ from zlib import crc32
 POSITION_BITS: Final = 32
 POSITIONS: Final = 2**POSITION_BITS
 PAGE_BYTES_MAX: Final = 1 << 20
-# A page may end within a shard, but only at the end of a *bucket*. A bucket is a range of positions
-# that holds at most this many keys on average.
+# SCAN takes the keys of a shard in *buckets*, and never stops in the middle of one. A bucket is a
+# range of CRCs, chosen so that it holds at most this many keys on average.
 _BUCKET_KEYS: Final = 16
 # How many sorted shards are cached. This many scans can run at once without sorting a shard twice.
 _SORTED_SHARDS_MAX: Final = 16
-# After this many keys are created or deleted without any SCAN, the sorted shards are dropped, so
-# that writes no longer have to update them.
+# Creating or deleting a key has to update the cache of sorted shards. After this many such changes
+# without a SCAN, the cache is dropped to save that work.
 _CHANGES_MAX: Final = 10_000
 
 
@@ -48,10 +50,10 @@ class ScanOrder:
         self._changes_left = _CHANGES_MAX
 
     def touch(self, key: bytes, *, is_new: bool) -> bool:
-        """Record that a key was created or deleted.
+        """Update the cached order for a key that was created or deleted.
 
-        Return False if there has been no scan for many changes. The caller should then drop this
-        object.
+        Return False once _CHANGES_MAX keys have changed since the last SCAN. Updating the cache no
+        longer pays then, and the caller should drop this object.
         """
         position = crc32(key)
         if (shard := self._sorted.get(position >> self._shift)) is not None:
@@ -65,10 +67,10 @@ class ScanOrder:
         return self._changes_left > 0
 
     def page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
-        """Return the page of keys at the cursor ``position``, and the next cursor (0 at the end).
+        """Return the keys for a SCAN with the cursor ``position``, and the next cursor.
 
-        The page has at least ``keys_min`` keys, unless the table ends or the names reach
-        PAGE_BYTES_MAX. That limit bounds the time for matching them against a pattern.
+        At least ``keys_min`` keys are returned, unless the table ends or their total length reaches
+        PAGE_BYTES_MAX. That limit bounds the time that MATCH takes. At the end the cursor is 0.
         """
         self._changes_left = _CHANGES_MAX
         found: list[bytes] = []
@@ -81,7 +83,7 @@ class ScanOrder:
                 and len(names) < max(keys_min - len(found) + 1, _BUCKET_KEYS)
                 and sum(map(len, names)) <= bytes_left
             ):
-                # The page takes the whole shard, so the shard need not be sorted.
+                # All keys of this shard go into the result, so there is no need to sort them.
                 position += 1 << self._shift
             else:
                 names, position = self._bucket(number, position)
@@ -90,9 +92,10 @@ class ScanOrder:
         return found, position if position < POSITIONS else 0
 
     def _bucket(self, number: int, position: int) -> tuple[list[bytes], int]:
-        """Return the keys from ``position`` to the end of its bucket, and the position of that end.
+        """Return the next few keys of shard ``number`` in CRC order, and the cursor after them.
 
-        A bucket is a range of CRCs within shard ``number`` that holds only a few keys.
+        The shard's CRCs are divided into equal ranges, the *buckets*. The keys returned are those
+        from ``position`` to the end of the bucket that contains it.
         """
         shard = self._sorted.pop(number, None) or _SortedShard(self._shards[number])
         self._sorted[number] = shard
