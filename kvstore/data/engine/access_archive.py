@@ -1,9 +1,9 @@
-"""Keeps old key accesses for eviction, in a few bytes each.
+"""A compact, lossy history of old key accesses, for LRU and LFU eviction.
 
-The exact records of ``kvstore/data/engine/lru_lfu_tracking.py`` take so much memory that, if keys
-are small, they cover only some of the keys. The records that are dropped there move here, into a
-hash table with one key per slot. If two keys collide, the slot keeps the one that was archived
-later (LRU) or has more accesses (LFU).
+``kvstore/data/engine/lru_lfu_tracking.py`` takes about 80 bytes to track one key. If keys are
+small, its share of the memory limit is too little to track them all, so it drops its oldest data.
+That data moves here, into a hash table with one key per slot and 2 or 5 bytes per slot. If two keys
+collide, the slot keeps the one that was archived later (LRU) or has more accesses (LFU).
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from typing import Final
 
 _COUNT_MAX: Final = 255
 _HALVED: Final = bytes(count // 2 for count in range(_COUNT_MAX + 1))
-# Each slot stores the highest byte of its key's fingerprint as a tag, to detect collisions.
+# Each slot also stores the highest byte of its key's CRC-32, so that a lookup can usually tell if
+# the slot belongs to another key.
 _TAG_SHIFT: Final = 24
-# Counts are halved in steps of this size, so that other threads can get the GIL in between.
+# ``halve_counts`` processes this many bytes at a time, so that other threads get the GIL in
+# between.
 _HALVED_BYTES_MAX: Final = 1 << 20
 
 
@@ -29,9 +31,9 @@ def _zeros(size_bytes: int) -> memoryview:
 
 
 class AccessArchive:
-    """A lossy map from a key's fingerprint (its CRC-32) to what is known of its old accesses.
+    """A lossy map from a key's CRC-32 (its *fingerprint*) to a summary of its old accesses.
 
-    Under LFU the value is the number of accesses. Under LRU it is the time of the last access, in
+    Under LFU the summary is the number of accesses. Under LRU it is the time of the last access, in
     seconds.
     """
 

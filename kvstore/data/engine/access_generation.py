@@ -1,4 +1,7 @@
-"""One generation of the key accesses that ``kvstore/data/engine/lru_lfu_tracking.py`` records.
+"""``AccessGeneration``: the key accesses of one period of time, for LRU and LFU.
+
+``kvstore/data/engine/lru_lfu_tracking.py`` keeps two of these, for the current period and the one
+before.
 
 A generation may have an entry for every key. Python resizes or frees a dict in one step, during
 which no other thread runs. For five million entries that takes a second, so the entries are spread
@@ -29,7 +32,7 @@ class AccessGeneration:
         return sum(map(len, self._shards))
 
     def __iter__(self) -> Iterator[int]:
-        """Iterate over the fingerprints. Each shard is copied first, so changes meanwhile are safe."""
+        """Iterate over the keys' CRCs. Other threads may change the entries meanwhile."""
         return chain.from_iterable(map(list, self._shards))
 
     def get(self, fingerprint: int) -> int:
@@ -51,12 +54,16 @@ class AccessGeneration:
         self._shards[fingerprint % SHARDS].pop(fingerprint, None)
 
     def defragment(self) -> Iterator[Originals]:
-        """Copy the fingerprints to new memory, one shard per step. Yields the replaced objects."""
+        """Reallocate the entries, one shard per step, to defragment memory.
+
+        Each step yields the old objects, for the caller to free.
+        """
         for number, shard in enumerate(self._shards):
             before = shard.copy()
             moved = dict(zip(map(move_int, before), before.values(), strict=True))
             self._shards[number] = moved
-            # Carry over the entries that other threads wrote to the old shard during the copy.
+            # Other threads may have written to the old dict while it was being copied. Add what
+            # they wrote to the new dict.
             moved.update(shard.copy().items() - before.items())
             yield tuple(before)
 

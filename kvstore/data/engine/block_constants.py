@@ -1,12 +1,13 @@
-"""The constants that decide how values are split into blocks. They are part of the peer protocol.
+"""The constants that decide how large values are split into blocks. All nodes must agree on them.
 
 They are not tuning parameters. Nodes compare the hashes of their blocks, and a node that splits
 values differently stops serving. During an upgrade, that comparison is between nodes of different
-versions.
+releases.
 
-Rule: a constant may change only with a new cluster level (``kvstore/version.py``), and the old
-value must stay in use in clusters below that level. ``tests/offered`` checks this by replaying a
-recorded log and comparing the resulting hash.
+Rule: a constant may change only with a new cluster level, the feature version that a cluster moves
+to once all its members support it (``kvstore/version.py``). The old value must stay in use in
+clusters below that level. ``tests/offered`` checks this by replaying a recorded log and comparing
+the resulting hash.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 # ---- Strings
 
 STRING_BYTES_MAX: Final = 64 * 1024  # a longer string is split into blocks
-STRING_CHUNK_BYTES: Final = 16 * 1024  # the size of each block of such a string
+STRING_CHUNK_BYTES: Final = 16 * 1024  # the size of the blocks into which a long string is split
 
 # ---- Collections
 
@@ -24,19 +25,24 @@ STRING_CHUNK_BYTES: Final = 16 * 1024  # the size of each block of such a string
 # insertion order. A larger one is split into blocks.
 INLINE_BYTES_MAX: Final = 4096
 BLOCK_BYTES_MAX: Final = 1024
-MERGED_BYTES_MAX: Final = 512  # two neighbouring blocks are merged if together they fit into this
-# If the names in a block share a long prefix, the boundary of a new block would be as long, and
-# each boundary is in memory twice. So a block is split only if it is BOUNDARY_RATIO_MIN times as
-# long as the new boundary, or exceeds LONG_BLOCK_BYTES_MAX.
+# Two neighbouring blocks are merged if their combined size is at most this.
+MERGED_BYTES_MAX: Final = 512
+# Each block of a map has a *boundary*, the shortest prefix that separates its names from those of
+# the previous block. If names share a long prefix, boundaries are long too, and each is in memory
+# twice. So an oversized block is split only if it is BOUNDARY_RATIO_MIN times as long as the new
+# boundary would be, or if it exceeds LONG_BLOCK_BYTES_MAX.
 LONG_BLOCK_BYTES_MAX: Final = 16 * 1024
 BOUNDARY_RATIO_MIN: Final = 8
 
-# How full a block is made when elements arrive in order.
+# When elements are appended in order, a block is filled to this fraction of BLOCK_BYTES_MAX before
+# the next block begins.
 FILL_FACTOR: Final = 1.0
-MAP_FILL_FACTOR: Final = 0.75  # leaves space for names that are inserted later
+# The blocks of a map are filled less, to leave space for names that are inserted later.
+MAP_FILL_FACTOR: Final = 0.75
 
-# Up to this many names or scores are changed one by one, and more are changed block by block. The
-# two methods split an oversized block at different positions.
+# A command that changes at most this many names of a map, or scores of a sorted set, changes them
+# one by one. A larger command rewrites each affected block once. The two methods split blocks at
+# different positions, so all nodes must choose the same method.
 FEW_NAMES_MAX: Final = 4
 FEW_SCORES_MAX: Final = 20
 
@@ -44,9 +50,11 @@ FEW_SCORES_MAX: Final = 20
 
 BOUNDARY_DIGITS: Final = 16
 BOUNDARY_DIGITS_MAX: Final = 64
-BOUNDARY_GAP: Final = 2**32  # the distance between neighbouring boundaries after renumbering
+# A list's blocks are ordered by a number at the start of each. When the blocks are renumbered,
+# their numbers are this far apart, which leaves room for insertions.
+BOUNDARY_GAP: Final = 2**32
 
-# ---- Streams: the field names that many entries share are written with each new entry
+# ---- Streams: limits on the lists of field names that a stream's entries share
 
 LAYOUTS_MAX: Final = 16
 LAYOUTS_BYTES_MAX: Final = 512

@@ -1,11 +1,11 @@
-"""``BlockList``: the storage of lists.
+"""``BlockList``: the storage of Redis lists, in blocks of neighbouring elements.
 
-    FF value                one element of a block, in list order
+A block is its *boundary* followed by its elements in list order, each preceded by the byte FF.
 
-Each block begins with its boundary, which for a list is a hexadecimal number that sorts the blocks.
-A block that is added at either end gets the next lower or higher number. A block that is inserted
-in the middle gets a number between its neighbours', with more digits if necessary. If that number
-gets too long, all blocks are renumbered.
+The boundary is a hexadecimal number that gives the block's position among the list's blocks. A
+block that is added at either end gets the next lower or higher number. A block that is inserted in
+the middle gets a number between those of its neighbours, with more digits if necessary. If that
+number gets too long, all blocks are renumbered.
 """
 
 from __future__ import annotations
@@ -33,9 +33,12 @@ from kvstore.data.engine.collection import (
     unescape_all,
 )
 
-# the middle of the range, as a list grows at both ends
+# A list's blocks are ordered by a hexadecimal number. The first block gets the middle of the range,
+# because the list can grow at both ends.
 _FIRST_BOUNDARY: Final = b"8000000000000000"
-_SEARCH_COST: Final = 5  # searching one block takes as long as reading this many elements
+# Searching one block counts as this many elements in the read budget, which limits how long a read
+# may hold the store lock.
+_SEARCH_COST: Final = 5
 
 
 class BlockList(BlockCollection):
@@ -147,8 +150,8 @@ class BlockList(BlockCollection):
             count += len(found[-1][1])
             if count == limit:
                 break
-        # Change the last block first, so that deleting or merging a block does not shift the blocks
-        # that are still to be changed.
+        # Change the blocks from last to first. A change may delete or merge a block, which shifts
+        # the indexes of all blocks after it.
         for at, offsets in sorted(found, reverse=True):
             elements = self._sorted_elements(self._block(at))
             gone = {*offsets}
@@ -174,11 +177,10 @@ class BlockList(BlockCollection):
     def _matches(
         self, value: bytes, length: int, *, backwards: bool
     ) -> Iterator[tuple[int, int, list[int]]]:
-        """Yield a tuple for each block that contains the value.
+        """Search for a value block by block, and yield a tuple for each block that contains it.
 
-        The tuple has the block's index, the list index of its first element, and the offsets of the
-        matches within the block. The search stops after the block in which it reaches ``length``
-        elements.
+        The tuple is (block index, list index of the block's first element, offsets of the matches
+        within the block). The search stops once it has covered at least ``length`` elements.
         """
         value = escape(value)
         mark = ELEMENT_MARK + value
@@ -192,7 +194,8 @@ class BlockList(BlockCollection):
             passed += counts[at]
             self._blocks.charge_read(_SEARCH_COST)
             block = self._block(at)
-            # The first test rules out most blocks with a single substring search.
+            # ``mark in block`` quickly rules out most blocks. The other two tests exclude elements
+            # that merely begin with the value.
             if mark in block and (within in block or block.endswith(mark)):
                 self._blocks.charge_read(counts[at])
                 offsets = [
@@ -222,7 +225,7 @@ class BlockList(BlockCollection):
         return first
 
     def _renumber_blocks(self) -> None:
-        """Give all blocks new, evenly spaced boundaries."""
+        """Give all blocks new, evenly spaced sort keys, to make room for insertions."""
         directory = self._directory
         assert directory is not None
         start = int(_FIRST_BOUNDARY, 16) - len(directory.keys) // 2 * BOUNDARY_GAP
@@ -238,7 +241,7 @@ def _decode_values(block: bytes) -> list[bytes]:
 
 
 def _encode_pushed(elements: Sequence[bytes], *, left: bool) -> bytes:
-    """Encode elements in the order that pushing them one by one at this end gives."""
+    """Encode elements for a push. For LPUSH they are reversed, as the last one becomes the head."""
     return encode_block(b"", elements[::-1] if left else elements)
 
 

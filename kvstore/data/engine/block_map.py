@@ -1,10 +1,12 @@
 """``BlockMap``: the ordered map behind hashes, sets, sorted sets and streams.
 
-    FF name FE value        one element of a block
+It maps *names*, such as a hash's fields or a set's members, to values. A small map is one byte
+string (it is *inline*), and a large map is split into blocks. An element is stored as the byte FF,
+the name, the byte FE, and the value. To keep those two bytes out of names and values, both are
+escaped (``kvstore/data/engine/collection.py``). This module also calls that *encoded*.
 
 Each block covers a range of names, but the elements within a block are not sorted. The *rank* of a
-name is its index in the byte order of all names. *Encoded* names and values are escaped, as they
-are in a block (``kvstore/data/engine/collection.py``).
+name is its index in the byte order of all names.
 
 ``names`` and ``flat_items`` return the elements in storage order, which for an inline map is
 insertion order. The methods that take ranks or ranges use byte order.
@@ -40,23 +42,27 @@ from kvstore.data.engine.collection import (
 from kvstore.protocol.replies import concatenated
 
 VALUE_MARK: Final = b"\xfe"
-# Finding one rank takes as long as summing the element counts of this many blocks.
+# Finding the block for one rank takes as long as adding up the element counts of this many blocks.
+# For many ranks it is therefore faster to add up all counts once, and bisect the sums.
 _FIND_COST: Final = 300
 _FIRST_SLICE_NAMES: Final = 64
-_RANK_COST: Final = 50  # one call of ``rank`` takes as long as reading this many elements
-_SCANNED_BYTES_MAX: Final = 256 * 1024  # the limit of one scan step, whatever its COUNT is
+# One call of ``rank`` counts as this many elements in the read budget, which limits how long a read
+# may hold the store lock.
+_RANK_COST: Final = 50
+# One HSCAN, SSCAN or ZSCAN stops after reading this many bytes, however high its COUNT is.
+_SCANNED_BYTES_MAX: Final = 256 * 1024
 Pair = tuple[bytes, bytes]
 _FIRST: Final = itemgetter(0)  # sorting by name is three times as fast as comparing pairs
 _FILL_SLICE: Final = 1000  # elements that ``fill`` encodes at once
-_SORTED_BLOCKS_MAX: Final = 64  # blocks whose sorted names are cached: 4 MB at worst
+_SORTED_BLOCKS_MAX: Final = 64  # the size of the cache in ``_cached_sorted_names``; at most 4 MB
 
 
 class BlockMap(BlockCollection):
     """An ordered map of bytes to bytes. A lookup's cost hardly depends on the size."""
 
     _fill_factor = MAP_FILL_FACTOR
-    # A cache of the first block and its encoded names, sorted from highest to lowest. It speeds up
-    # queues, which remove the lowest name again and again.
+    # A cache of (first block, that block's names from highest to lowest). It speeds up priority
+    # queues: each ZPOPMIN removes the lowest name, and would otherwise sort the block again.
     _head: tuple[bytes, list[bytes]] | None = None
 
     def __contains__(self, name: bytes) -> bool:
@@ -127,7 +133,8 @@ class BlockMap(BlockCollection):
             return head
         head = block, _names(block)
         head[1].sort(reverse=True)
-        # Do not cache a large block, because the cache may keep it alive after it is replaced.
+        # Do not cache a large block. If a write replaced the block, the cache would keep its memory
+        # from being freed.
         self._head = head if len(block) <= INLINE_BYTES_MAX else None
         return head
 
@@ -160,8 +167,9 @@ class BlockMap(BlockCollection):
             if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
                 self.part = encode_block(b"", elements)
                 return
-        # Escaping preserves order, so the names can be sorted first. They are then encoded in
-        # place, a slice at a time, so that only one slice is in memory twice.
+        # Sort the raw names, which gives the same order as sorting the escaped ones. Then replace
+        # them with their encoded elements in small batches, to avoid a second copy of the whole
+        # list.
         elements = sorted(raw)
         for start in range(0, len(elements), _FILL_SLICE):
             part = slice(start, start + _FILL_SLICE)
@@ -262,7 +270,10 @@ class BlockMap(BlockCollection):
         return _unescape_found(self._put_encoded(encoded, pairs.values()), names, encoded)
 
     def _put_encoded(self, names: Sequence[bytes], values: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Set distinct, escaped names. Return the escaped old values of those that existed."""
+        """Set each name to its value, and return the old values of the names that existed.
+
+        ``names`` must be distinct and already escaped, unlike ``values``. The result is escaped.
+        """
         new = dict(zip(names, escape_all([*values]), strict=True))
         found: dict[bytes, bytes] = {}
         written = {}
@@ -278,7 +289,7 @@ class BlockMap(BlockCollection):
     def _group_by_block(
         self, names: Sequence[bytes]
     ) -> Iterator[tuple[int, bytes, Sequence[bytes]]]:
-        """Yield (block index, block, names in that block) for sorted, escaped names."""
+        """Group sorted, escaped names by their block. Yield (block index, block, its names)."""
         if (directory := self._directory) is None:
             yield 0, self.part, names
             return
@@ -298,10 +309,10 @@ class BlockMap(BlockCollection):
     # ---- Random sampling ----
 
     def sample(self, ranks: Iterable[int]) -> list[Pair]:
-        """Return a different pair for each different rank, for random sampling.
+        """Return the (name, value) pairs at these randomly drawn indexes.
 
-        This is faster than ``at_ranks`` because it does not sort the blocks. So a pair need not be
-        the one that has that rank in name order.
+        The indexes refer to storage order, not to name order. That is as good for random sampling,
+        and faster than ``at_ranks``, which has to sort each block.
         """
         if self._directory is None:
             return self.at_ranks(ranks)
@@ -327,7 +338,7 @@ class BlockMap(BlockCollection):
             blocks.setdefault(at, []).append(index)
         found, written = [], {}
         for at, indexes in blocks.items():
-            if len(indexes) == 1:  # split the block only as far as this element
+            if len(indexes) == 1:  # only one element is needed, so stop parsing after it
                 block, index = self._block(at), 1 + indexes[0]
                 found.append(block.split(ELEMENT_MARK, index + 1)[index])
                 # Names are unique, so this can only match the chosen element.
@@ -349,9 +360,9 @@ class BlockMap(BlockCollection):
         return concatenated(self.flat_item_chunks())
 
     def flat_item_chunks(self) -> Iterator[list[bytes]]:
-        """Yield all names and values, alternating, in one list for each chunk of a reply.
+        """Yield all names and values, alternating, in lists of about ``reply_chunk_max`` pairs.
 
-        See ``Blocks.build_reply``.
+        That way a long reply can be built and sent piece by piece: see ``Blocks.build_reply``.
         """
         if self._directory is None:
             yield _flat_items(self.part)
@@ -381,9 +392,9 @@ class BlockMap(BlockCollection):
         return chain.from_iterable(flat[::2] for flat in self.flat_items_by_block())
 
     def block_names(self) -> Iterable[tuple[bytes, int]]:
-        """Return a pair for each block: an escaped name that marks its position, and its length.
+        """Return (escaped name at which the block begins, element count) for each block.
 
-        The name is the block's boundary. For an inline map it is the name of the first element.
+        A small map that has no blocks counts as one block, with the name of its first element.
         """
         if self._directory is not None:
             return zip(self._directory.boundaries, self._directory.counts, strict=True)
@@ -474,8 +485,8 @@ class BlockMap(BlockCollection):
         assert self._directory is not None
         flat: list[bytes] = []
         size_bytes = 0
-        # Visit the blocks from oldest to newest. Splits and merges only move elements to newer
-        # blocks, so the scan misses none.
+        # Visit the blocks from oldest to newest. Between two steps of a scan, a split or merge may
+        # move elements, but only into a newer block. So no element can move behind the cursor.
         keys = self._directory.by_age
         at = bisect_left(keys, position, key=block_number_of)
         while at < len(keys) and len(flat) < 2 * count and size_bytes < _SCANNED_BYTES_MAX:
@@ -493,8 +504,8 @@ class BlockMap(BlockCollection):
     def _locate(self, name: bytes) -> tuple[int, bytes, bytes]:
         """Find the block in which a name belongs.
 
-        Return the block's index, the block, and the bytes with which the name's element would
-        begin.
+        Return (block index, block, search pattern). The pattern is the escaped name between its two
+        delimiters, and occurs in the block exactly if the name exists.
         """
         if not name.isascii():
             name = escape(name)
@@ -520,23 +531,26 @@ class BlockMap(BlockCollection):
         directory = self._directory
         assert directory is not None
         elements, bytes_max = self._sorted_elements(block), BLOCK_BYTES_MAX * self._fill_factor
-        # Unless this is the map's last block, split it into equal parts. Otherwise the final part
-        # would be small, and stay small.
+        # Split the block into parts of equal size, rather than into full parts and a small
+        # remainder. A small block in the middle of the map would stay small, whereas the map's last
+        # block is filled by appends.
         if at < len(directory.keys) - 1:
             parts = -(-len(block) // bytes_max)
             bytes_max = min(len(block) / parts + len(block) / len(elements), BLOCK_BYTES_MAX)
         groups = [*group_by_size(elements, bytes_max)]
         _, *firsts = self._initial_boundaries(groups)
         if firsts and firsts[0] <= directory.boundaries[at]:
-            # The first block also holds names below its own boundary. Lower that boundary, so that
-            # it stays below the boundary of the next block.
+            # The map's first block can hold names below its boundary (its nominal lowest name), so
+            # a new block's boundary may be lower still. Boundaries must ascend, so reset the first
+            # one.
             directory.boundaries[at] = b""
         return encode_blocks((directory.boundaries[at], *firsts), groups)
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """Return the boundary for a new block between the elements ``before`` and ``after``.
+        """Return the sort key for a new block that begins with the element ``after``.
 
-        It is the shortest prefix of the name of ``after`` that sorts above the name of ``before``.
+        ``before`` is the last element of the previous block. The key is the shortest prefix that
+        separates the two names: for ``apple`` and ``avocado`` it is ``av``.
         """
         if before is None:
             return b""
@@ -548,9 +562,9 @@ class BlockMap(BlockCollection):
 class MapSlice(BlockMap):
     """A read-only view of a map, whose iteration yields only the names in [start, stop).
 
-    ``start`` and ``stop`` are escaped names, and a ``stop`` of None means the end of the map. The
-    view's length and size are estimates: they include the whole of each block that overlaps the
-    range. Lookups by name see the whole map.
+    ``start`` and ``stop`` are escaped names, and a ``stop`` of None means the end of the map.
+    Lookups by name still see the whole map. ``len`` and ``size_bytes`` may be too high, because
+    they count the blocks at both ends of the range in full.
     """
 
     def __init__(self, whole: BlockMap, start: bytes, stop: bytes | None) -> None:
@@ -590,25 +604,26 @@ def _pairs_in_order(block: bytes) -> list[Pair]:
     return sorted(zip(flat[::2], flat[1::2], strict=True), key=_FIRST)
 
 
-# To look up more names than this in one block, the block is parsed into a dict. Fewer names are
-# searched for one by one. That search runs backwards, which is twice as fast if the names share a
-# prefix, because it compares the first byte of the pattern first.
+# Up to this many names are looked up in a block by a substring search for each. For more names it
+# is faster to parse the block into a dict. The searches use ``rpartition``, which compares the
+# pattern's first byte first. That is twice as fast as ``partition`` if names share a prefix.
 _LINEAR_SEARCH_MAX: Final = 8
 
 
 def _pairs_of(block: bytes, names: Sequence[bytes]) -> Iterator[Pair]:
-    """Return the unescaped (name, value) pairs for these escaped names, which are in the block."""
+    """Look up escaped names in a block, and return their (name, value) pairs, unescaped."""
     found: dict[bytes, bytes] = {}
     _get_from_block(block, names, found)
     return ((unescape(name), unescape(value)) for name, value in found.items())
 
 
 def _parse_block_to_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
-    """Return a block's boundary, and a dict of its names and values, both still escaped."""
+    """Parse a block into (the sort key at its start, a dict of its escaped names and values)."""
     if block.count(VALUE_MARK) == block.count(ELEMENT_MARK):
         first, *flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
         return first, dict(zip(flat[::2], flat[1::2], strict=True))
-    # The values themselves contain VALUE_MARK, as the entries of a stream do.
+    # Some values contain VALUE_MARK, as stream entries do. So split each element only at its first
+    # VALUE_MARK.
     first, *elements = block.split(ELEMENT_MARK)
     return first, dict([element.split(VALUE_MARK, 1) for element in elements])
 
@@ -645,7 +660,7 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
     """Return the block without these names, all of which must be in it.
 
-    No value in the block may contain VALUE_MARK, as the entries of a stream do.
+    This does not work for stream entries, or for any other values that contain VALUE_MARK.
     """
     if len(names) <= _LINEAR_SEARCH_MAX:
         return _pop_from_block(block, names, {})
@@ -657,9 +672,9 @@ def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
 def _upsert_in_block(
     block: bytes, names: Sequence[bytes], new: Mapping[bytes, bytes], found: dict[bytes, bytes]
 ) -> bytes:
-    """Return the block with these names set to their values in ``new``.
+    """Return a copy of the block in which each of ``names`` is set to ``new[name]``.
 
-    The old values of the names that existed are added to ``found``.
+    If a name already existed, its old value is added to ``found``.
     """
     if len(names) > _LINEAR_SEARCH_MAX:
         first, values = _parse_block_to_dict(block)
@@ -680,7 +695,7 @@ def _upsert_in_block(
 def _unescape_found(
     found: dict[bytes, bytes], names: Sequence[bytes], encoded: Sequence[bytes]
 ) -> dict[bytes, bytes]:
-    """Unescape the names and values in ``found``."""
+    """Return ``found`` with its names and values unescaped. ``encoded`` is ``names``, escaped."""
     if encoded is not names:
         found = {
             name: found[code] for name, code in zip(names, encoded, strict=True) if code in found
@@ -703,8 +718,9 @@ def _sorted_names(block: bytes) -> Sequence[bytes]:
     return _cached_sorted_names(block) if len(block) <= INLINE_BYTES_MAX else sorted(_names(block))
 
 
-# A range query computes two ranks and then reads the range, usually all in the same block. This
-# cache saves sorting that block three times. Its key is the block's content, so it is never stale.
+# A range query sorts a block to find the range's start, again to find its end, and again to read
+# it. Usually that is the same block, so cache the result. The cache is keyed by the block's
+# content, so it is never stale.
 @lru_cache(maxsize=_SORTED_BLOCKS_MAX)
 def _cached_sorted_names(block: bytes) -> Sequence[bytes]:
     return tuple(sorted(_names(block)))
@@ -715,7 +731,8 @@ def _names(block: bytes) -> list[bytes]:
     flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
     if len(flat) == 1 + 2 * block.count(ELEMENT_MARK):
         return flat[1::2]
-    # The values themselves contain VALUE_MARK, as the entries of a stream do.
+    # Some values contain VALUE_MARK, as stream entries do, so the split above has produced too many
+    # pieces. Take each element's name separately.
     return [*map(_element_name, block.split(ELEMENT_MARK)[1:])]
 
 

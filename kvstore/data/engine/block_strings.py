@@ -1,6 +1,7 @@
-"""Access to string values, whether they are inline or in blocks.
+"""Reads and edits string values, whether they are stored whole or split into blocks.
 
-A command on a range of a long string reads and writes only the blocks of that range.
+A string of more than 64 KB is split into blocks, here called *chunks*. A command such as GETRANGE
+or SETBIT then touches only the chunks of its range.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class LongString:
 
 
 class _NewLongString(LongString):
-    """A string that is growing too long to be stored inline. It has no stored blocks yet."""
+    """A string that an edit makes long enough to be split into blocks, which are not stored yet."""
 
     def __init__(self, value: bytes) -> None:
         self._size = len(value)
@@ -122,7 +123,7 @@ def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
 
 
 def as_string(keys: Keyspace, value: Value) -> bytes | LongString:
-    """Return a stored string value in a form that can be sliced. Raises WrongTypeError."""
+    """Return a result of ``Keyspace.get`` as a string that can be sliced. Raises WrongTypeError."""
     if isinstance(value, bytes):
         return value
     if type_of(value) is not LONG_STRING:
@@ -146,7 +147,7 @@ def edit_string(keys: Keyspace, key: bytes, length_min: int = 0) -> bytearray | 
     """Return a key's string for editing, padded with zeros to ``length_min``.
 
     A missing key counts as an empty string. Pass the result to ``save_string`` to store it. Raises
-    OutOfMemoryError if the padding does not fit.
+    OutOfMemoryError if the padding would exceed the memory limit.
     """
     value = find_string(keys, key) or b""
     keys.require_memory(length_min - len(value))
@@ -173,8 +174,8 @@ def build_string(
 ) -> None:
     """Set a key to a new string of ``length`` bytes, which is built one chunk at a time.
 
-    ``chunk_at(start, size)`` returns each chunk. Raises OutOfMemoryError if the string does not
-    fit.
+    ``chunk_at(start, size)`` returns each chunk. Raises OutOfMemoryError if the string would exceed
+    the memory limit.
     """
     keys.require_memory(length)
     starts = range(0, length, STRING_CHUNK_BYTES)

@@ -1,9 +1,9 @@
 """Block storage for large values, so that a write costs in proportion to what it changes.
 
-The package's docstring explains blocks, pointers and directories. On disk, the blocks of all values
-are rows of one table. A pointer holds the value's id, which is never reused, and the key of each
-block begins with that id. In memory each value's blocks have their own dict, so deleting a value
-takes constant time.
+A large value is split into byte strings called *blocks*, and its key holds only a *pointer* to
+them. The package's docstring has an example. The pointer contains the value's id, which is never
+reused. On disk, the blocks of all values are rows of one table, and the key of each row begins with
+that id. In memory each value's blocks have their own dict, so deleting a value takes constant time.
 
 Rule 1: blocks are immutable. So a save or a reply that is in progress can keep using a block that a
 write has replaced.
@@ -48,30 +48,35 @@ from kvstore.protocol.replies import ChunkedList, Reply
 
 _T = TypeVar("_T")
 
-# A pointer's first byte. An inline collection begins with ELEMENT_MARK instead.
+# The first byte of a stored value tells whether it is a pointer to a collection's blocks, a pointer
+# to a string's blocks, or a small collection that holds its elements itself.
 _COLLECTION: Final = b"\0"
 _STRING: Final = b"\1"
 ELEMENT_MARK: Final = b"\xff"
 
 _COLLECTION_POINTER: Final = struct.Struct(">cQ")  # first byte, value id
 _STRING_POINTER: Final = struct.Struct(">cQQ")  # first byte, value id, string length
-# A block's key is the id of its value, followed by the block's number. The keys of collections and
-# of strings differ in length, which is how ``Blocks.load`` tells them apart.
+# A block's key is the id of its value, followed by the block's number. That number has 8 bytes for
+# a collection and 4 for a string, so ``Blocks.load`` can tell the type from the key's length.
 _BLOCK_KEY: Final = struct.Struct(">QQ")
 _CHUNK_KEY: Final = struct.Struct(">QI")
 _ID_BYTES: Final = 8
 _LAST_ID: Final = b""  # the key of the row that stores the last allocated id
-_VERSION: Final = 1  # blocks have no versions, so all their rows get this one
-NO_LIMIT: Final = inf  # a read budget that never runs out
-# Deleting one key from a list takes as long as filtering this many keys.
+# Blocks are saved in the same row format as keys, which includes a version. This is a filler for
+# it.
+_VERSION: Final = 1
+NO_LIMIT: Final = inf  # the value of ``Blocks.read_budget`` that lets a command read any amount
+# Deleting one key from ``BlockDirectory.by_age`` takes as long as copying this many of its keys. So
+# to delete many keys it is faster to rebuild the list.
 _DELETION_COST: Final = 50
-# A collection with fewer blocks is freed at once, which takes under a millisecond.
+# A deleted collection with at least this many blocks is freed in the background. A smaller one is
+# freed at once, which takes under a millisecond.
 _LAZY_BLOCKS_MIN: Final = 1000
 _RECENT_HASHES_MAX: Final = 500
 _MOVED_BLOCKS: Final = 200  # blocks per step of defragmentation
 
 
-# A block's boundary, key and element count.
+# A block's directory entry: (the sort key at which the block begins, its key, its element count).
 BlockInfo = tuple[bytes, bytes, int]
 
 
@@ -93,27 +98,31 @@ class ValueBlocks:
         return list(self.blocks)
 
     def containers(self) -> list[Any]:
-        """The containers that hold the value's memory."""
+        """Return the value's internal containers, for ``LazyFree`` to free one at a time."""
         return [self.blocks]
 
     def copy(self) -> ValueBlocks:
-        """Return a shallow copy. Its ``hash`` is left at 0."""
+        """Return a copy that shares the immutable blocks. The copy's ``hash`` is 0."""
         copy = ValueBlocks(self.id)
         copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
         return copy
 
     def moved(self) -> ValueBlocks:
-        """Return a copy in newly allocated memory, for defragmentation. It shares the blocks."""
+        """Return a newly allocated copy of this object, for defragmentation.
+
+        The blocks themselves are not copied: ``move_blocks`` does that.
+        """
         copy = self.copy()
         copy.id, copy.hash = move_int(self.id), move_int(self.hash)
         copy.memory_bytes = move_int(self.memory_bytes)
         return copy
 
     def move_blocks(self, start: int, stop: int) -> Originals:
-        """Copy a string's block keys and its last, short chunk to new memory, for defragmentation.
+        """Reallocate a string's block keys and its last block, to defragment memory.
 
-        Return the replaced objects. Full chunks are too large to need moving, so the call with
-        ``start`` 0 does all the work.
+        Return the old objects, for the caller to free. All other blocks of a string are full, and
+        so too large to cause fragmentation. That leaves so little work that the call with ``start``
+        0 does it all, and later calls do nothing.
         """
         if start:
             return ()
@@ -123,7 +132,10 @@ class ValueBlocks:
 
 
 class BlockDirectory(ValueBlocks):
-    """The index of one collection's blocks. It is rebuilt from the blocks on load."""
+    """The blocks of one collection, with an index for finding an element's block by name or rank.
+
+    The index is not saved. It is rebuilt from the blocks when they are loaded.
+    """
 
     __slots__ = ("boundaries", "by_age", "count", "counts", "keys")
 
@@ -133,13 +145,14 @@ class BlockDirectory(ValueBlocks):
         infos: Sequence[BlockInfo] = (),
         blocks: dict[bytes, bytes] | None = None,
     ) -> None:
-        """``infos`` has the boundary, key and element count of each block, sorted by boundary."""
+        """``number`` is the value's id. ``infos`` describes its blocks, in order."""
         super().__init__(number, blocks)
         self.boundaries: list[bytes] | PagedList[bytes] = [first for first, _, _ in infos]
         self.keys: list[bytes] | PagedList[bytes] = [key for _, key, _ in infos]
         self.counts: list[int] | PagedCounts = [count for _, _, count in infos]
         self.count = sum(self.counts)  # the number of elements in the collection
-        # The block keys again, from the oldest block to the newest. Scans use this order.
+        # The same block keys as in ``keys``, but from the oldest block to the newest. HSCAN, SSCAN
+        # and ZSCAN visit the blocks in this order.
         self.by_age: list[bytes] | PagedList[bytes] = sorted(self.keys)
         self._page_long_lists()
 
@@ -163,9 +176,9 @@ class BlockDirectory(ValueBlocks):
         return copy
 
     def move_blocks(self, start: int, stop: int) -> Originals:
-        """Copy the blocks in [start, stop), their keys and their boundaries to new memory.
+        """Reallocate the blocks with indexes in [start, stop), to defragment memory.
 
-        This is a step of defragmentation. Return the replaced objects.
+        Their directory entries are reallocated too. Return the old objects, for the caller to free.
         """
         keys, boundaries = self.keys[start:stop], self.boundaries[start:stop]
         blocks = [*map(self.blocks.pop, keys)]
@@ -177,7 +190,7 @@ class BlockDirectory(ValueBlocks):
         return (*keys, *boundaries, *in_arenas(blocks))
 
     def block_index(self, name: bytes) -> int:
-        """Return the index of the block for a name. A name below all boundaries is in block 0."""
+        """Return the index of the last block that begins at or before ``name``, or else 0."""
         if isinstance(self.boundaries, list):
             return (bisect_right(self.boundaries, name) or 1) - 1
         return (self.boundaries.bisect_right(name) or 1) - 1
@@ -185,8 +198,8 @@ class BlockDirectory(ValueBlocks):
     def update_block(self, key: bytes, info: BlockInfo | None, old_boundary: bytes) -> None:
         """Insert or update the directory entry of a block, or remove it if ``info`` is None.
 
-        ``old_boundary`` is a hint for finding the existing entry. If it is wrong, all keys are
-        searched.
+        ``old_boundary`` is the sort key at which the block began so far. It only speeds up finding
+        the existing entry. If it is wrong, all entries are searched.
         """
         if info is not None:
             at = self.block_index(info[0])
@@ -196,8 +209,8 @@ class BlockDirectory(ValueBlocks):
         age = count_up_to(self.by_age, key)
         if age and self.by_age[age - 1] == key:
             at = self.block_index(old_boundary)
-            # The blocks of a merge are updated one at a time, so two entries can briefly have the
-            # same boundary.
+            # When two blocks were merged, their entries are updated by separate calls. In between,
+            # both may have the same sort key, so look at the preceding entries too.
             while at and self.keys[at] != key and self.boundaries[at - 1] == old_boundary:
                 at -= 1
             if self.keys[at] != key:
@@ -207,10 +220,10 @@ class BlockDirectory(ValueBlocks):
             self.insert_all([(count_up_to(self.boundaries, info[0]), info)])
 
     def insert_all(self, infos: Sequence[tuple[int, BlockInfo]]) -> None:
-        """Insert entries for new blocks, given as (index, info) in ascending order.
+        """Insert directory entries for new blocks, each given as (index to insert at, entry).
 
-        Each index refers to the directory as it was before the call. The blocks must have
-        consecutive block numbers.
+        The indexes must ascend, and refer to the directory as it was before the call. The blocks'
+        keys must have been allocated consecutively.
         """
         new_keys: list[bytes] = []
         for index, neighbours in groupby(infos, itemgetter(0)):
@@ -258,55 +271,69 @@ class BlockDirectory(ValueBlocks):
         return find_rank(self.counts, index, self.count)
 
     def locate_ranks(self, indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
-        """Like ``find`` for many indexes. It sums the counts of all blocks once, and then bisects."""
+        """Yield (block index, index within that block) for each of these element indexes.
+
+        For many indexes this is faster than ``find``, because it adds up the counts only once.
+        """
         ends = [0, *accumulate(self.counts)]
         for index in indexes:
             at = bisect_right(ends, index) - 1
             yield at, index - ends[at]
 
 
-_ALL: Final = 2**62  # a chunk size that no reply reaches
+_ALL: Final = 2**62  # the value of ``Blocks.reply_chunk_max`` for replies that are never split
 REPLY_CHUNK_MAX: Final = 1000
 SORT_CHUNK_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
-# A heap is faster than a full sort if the limit is less than 1/_HEAP_SHARE of the items.
+# If less than 1/_HEAP_SHARE of the sorted items are wanted, a heap is faster than a full sort.
 _HEAP_SHARE: Final = 50
-SINGLE_READ_COST: Final = 10  # one lookup takes as long as reading this many elements in bulk
-_DECODED_BYTES: Final = 256  # decoding this many bytes takes as long as one short element
+# The read budget limits how long a read may hold the store lock, and is counted in elements.
+# Looking up one element by name counts as this many, because it is slower than reading a range.
+SINGLE_READ_COST: Final = 10
+# Decoding this many bytes of an oversized block counts as one element in the read budget.
+_DECODED_BYTES: Final = 256
 
 
 class LongReadError(Exception):
-    """A read exceeded its budget, and would stall others. It can be retried on a snapshot."""
+    """Aborts a read that would hold the store lock for too long.
+
+    The caller can run the read again on a snapshot of its keys, without the lock.
+    """
 
 
 class Blocks:
-    """The blocks of all values."""
+    """Stores the blocks into which large values are split, for all databases of a store."""
 
-    # True if this object holds the blocks of only some values, as in the script worker's cache or
-    # in a dry run.
+    # True if this object holds only the blocks that were fetched or copied on demand. That is so in
+    # the process that runs scripts, and in the trial run that checks a write's memory use.
     is_partial = False
 
     def __init__(self, number: int) -> None:
-        """``number`` is the number of the on-disk table that holds the blocks."""
+        """``number`` identifies the on-disk table in which the blocks are saved."""
         self.hash = 0  # the sum of all blocks' hashes
         self.memory_bytes = 0
         self.dirty: DirtyTracker[bytes] = DirtyTracker(Table.KEY, number)
-        # How many more elements the running command may read before it gets LongReadError.
+        # The *read budget*: how many more elements the running command may read under the store
+        # lock. When it runs out, the command is aborted with LongReadError.
         self.read_budget = NO_LIMIT
         self.memory_guard = MemoryGuard()  # limits the memory that a command may allocate
-        self.lazy_free = LazyFree()  # a store replaces this with its node's instance
-        # The most elements in one chunk of a reply (``ChunkedList``). Only snapshots set a limit.
+        # Frees large deleted values in steps. A node replaces this default with its own instance.
+        self.lazy_free = LazyFree()
+        # A reply with more elements than this is built and sent in pieces (``ChunkedList``). Only a
+        # snapshot lowers this limit: the live data could change while the pieces are sent.
         self.reply_chunk_max = _ALL
-        # The cache of ``Keyspace.open``, by key name. It is cleared whenever a collection gets or
-        # loses its blocks. The entries refer back to this object, so it is freed promptly only if
-        # they are cleared first.
+        # The collections that ``Keyspace.open`` has decoded recently, by key name. This cache is
+        # cleared whenever a collection is first split into blocks, or its blocks are deleted. The
+        # cached collections refer back to this object, so clear the cache before discarding this
+        # object. Otherwise only the garbage collector can free it.
         self.open_keys: dict[bytes, OpenKey] = {}
-        # Keys with longer names are not cached in ``open_keys``; -1 disables the cache.
+        # A key whose name is longer than this is not cached in ``open_keys``. -1 disables the
+        # cache.
         self.open_name_bytes_max = OPEN_NAME_BYTES_MAX
-        # The hashes of recently written blocks, by block key. Most of these blocks are soon written
-        # again, and then their old hash need not be computed.
+        # The hashes of recently written blocks, by block key. Overwriting a block subtracts its old
+        # hash from the total, and this cache saves computing that hash again.
         self._recent_hashes: dict[bytes, int] = {}
-        # The blocks of each value, by value id. A collection has a ``BlockDirectory`` here. The id
-        # 0 holds only the row that stores the last allocated id.
+        # The blocks of each value, by value id. No value has the id 0: that entry holds a single
+        # pseudo-block, which stores the last allocated id so that it is saved with the blocks.
         self._rows: dict[int, ValueBlocks] = {0: ValueBlocks(0)}
 
     def __iter__(self) -> Iterator[bytes]:
@@ -320,11 +347,12 @@ class Blocks:
         self.write(self._rows[value_id_of(key)], key, block)
 
     def read(self, directory: BlockDirectory, at: int) -> bytes:
-        """Return the block at index ``at``.
+        """Return the collection's block at index ``at``.
 
-        An oversized block is charged to the read budget by its size, which may raise LongReadError.
+        A block over the normal size is slow to decode, so its size counts toward the limit on how
+        much one read may do. Raises LongReadError if that limit is exceeded.
         """
-        if self.read_budget == NO_LIMIT:  # always true for a write
+        if self.read_budget == NO_LIMIT:  # writes never have a limit
             return directory.blocks[directory.keys[at]]
         block = directory.blocks[directory.keys[at]]
         if len(block) > BLOCK_BYTES_MAX:
@@ -332,12 +360,15 @@ class Blocks:
         return block
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
-        """Add or replace one block of the value ``rows``, and update the hash and the memory count."""
+        """Add or replace one block, and update the hash and the memory count.
+
+        ``rows`` holds the blocks of the value that the block belongs to.
+        """
         old, recent = rows.blocks.get(key), self._recent_hashes
         if self.dirty.touch(key) and old is not None:
             self.dirty.count_dirty(BLOCK_OVERHEAD_BYTES + len(old))
         if old is None:
-            recent.pop(key, None)  # drop the hash of an earlier block that had this key
+            recent.pop(key, None)  # a deleted block with the same key may have left its hash here
             change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
         else:
             old_hash, size_bytes = recent.get(key), len(block) - len(old)
@@ -381,7 +412,7 @@ class Blocks:
     # ---- Values of any type ----
 
     def drop(self, part: bytes) -> None:
-        """Delete the blocks that a value's part points to. Does nothing for an inline part."""
+        """Delete the blocks that ``part`` points to. Do nothing if it is not a pointer."""
         if not is_pointer(part):
             return
         rows = self._rows_of(part)
@@ -398,7 +429,7 @@ class Blocks:
         self.open_keys.clear()
         self.lazy_free.add(_release_values([*self._rows.values()]))
         counter = ValueBlocks(0, self._rows[0].blocks.copy())
-        # Use a new dict, because a flush that is in progress still reads the old one.
+        # Use a new dict, because a save that is in progress still reads the old one.
         self._rows = {0: counter}
         self.hash, self.memory_bytes = counter.hash, counter.memory_bytes
         self.dirty.clear(())
@@ -407,7 +438,7 @@ class Blocks:
     def copy(self, part: bytes) -> bytes:
         """Copy the blocks that ``part`` points to, and return a pointer to the copy.
 
-        An inline part has no blocks, and is returned as it is.
+        If ``part`` holds a small value directly rather than a pointer, return it as it is.
         """
         if part.startswith(_STRING):
             return self.new_chunked_string([*self.string_chunks(part)])
@@ -426,24 +457,24 @@ class Blocks:
         return _COLLECTION_POINTER.pack(_COLLECTION, number)
 
     def charge_read(self, count: int) -> None:
-        """Charge ``count`` elements to the read budget. Raises LongReadError if it runs out.
+        """Add ``count`` elements to what this command has read under the store lock.
 
-        The budget covers all reads of one command. Callers charge SINGLE_READ_COST for an element
-        that they look up individually.
+        Raises LongReadError if that is too much. An element that is looked up individually
+        should be counted as SINGLE_READ_COST elements.
         """
         self.read_budget -= count
         if self.read_budget < 0:
             raise LongReadError
 
     def exceeds_read_budget(self, count: int) -> bool:
-        """Return whether reading ``count`` elements would exceed the read budget.
+        """Return whether ``count`` elements are too many to read while holding the store lock.
 
-        A command may return a ``LazyReply`` only in that case.
+        Only then may a command return a ``LazyReply``, which is built after the lock is released.
         """
         return count > self.read_budget
 
     def chunk_ranges(self, count: int) -> Iterator[tuple[int, int]]:
-        """The (start, stop) of each chunk of a reply with ``count`` elements."""
+        """Yield the (start, stop) of each piece in which a reply of ``count`` elements is sent."""
         if count <= self.reply_chunk_max:
             yield 0, count
             return
@@ -460,8 +491,9 @@ class Blocks:
     ) -> list[_T]:
         """Return the items in sorted order, or only the first ``limit`` of them.
 
-        A sort holds the GIL until it ends. Long reads run on a snapshot, and there this method
-        sorts chunks and merges them, so that other threads can run in between.
+        One ``sorted`` call holds the GIL until it ends. So if the command runs on a snapshot, as
+        long reads do, this method sorts small batches and merges them. Other threads can then run
+        in between.
         """
         items = [*items]
         if limit is not None and limit < len(items) // _HEAP_SHARE:
@@ -479,34 +511,40 @@ class Blocks:
         ]
 
     def build_reply(self, parts: Iterator[Reply]) -> Reply:
-        """Combine the chunks of a reply. Only a read on a snapshot produces more than one chunk."""
+        """Return a list reply, given an iterator over its pieces.
+
+        On a snapshot, the pieces are produced one by one while the reply is sent. Otherwise there
+        is only one piece, which is the whole reply.
+        """
         return next(parts) if self.reply_chunk_max == _ALL else ChunkedList(parts)
 
     def snapshot(self, parts: Iterable[bytes]) -> Blocks:
-        """A snapshot of the blocks that these parts point to.
+        """Return a snapshot of the blocks that the pointers in ``parts`` refer to.
 
         Blocks are immutable, so a shallow copy is enough.
         """
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
-        # Cached open keys would form a reference cycle, which only the garbage collector frees.
+        # Disable the cache of decoded collections. Its entries would refer back to the snapshot,
+        # and that cycle would keep the snapshot alive until the garbage collector runs.
         copy.open_name_bytes_max = -1
         copy.add_copies(self, parts)
         return copy
 
     def add_copies(self, source: Blocks, parts: Iterable[bytes]) -> None:
-        """Copy the blocks that these parts point to from ``source``, shallowly.
+        """Add the blocks of ``source`` that the pointers in ``parts`` refer to.
 
-        The copies are not added to ``memory_bytes``.
+        The immutable blocks are shared with ``source``. ``memory_bytes`` does not change.
         """
         for part in filter(is_pointer, parts):
             rows = source._rows_of(part)
             self._rows[rows.id] = rows.copy()
 
     def overlay(self) -> Blocks:
-        """Return a writable table for a dry run, with this table's memory count but no values.
+        """Return a scratch block store, for trying out how much memory writes would use.
 
-        ``add_copies`` adds the blocks of each value when the dry run needs them.
+        It starts with this store's ``memory_bytes``, but with no values. ``add_copies`` adds each
+        value when a command first needs it.
         """
         overlay = Blocks(self.dirty.database)
         overlay.is_partial, overlay.open_name_bytes_max = True, -1
@@ -514,7 +552,7 @@ class Blocks:
         return overlay
 
     def snapshot_all(self) -> Blocks:
-        """Like ``snapshot``, with the blocks of all values."""
+        """Return a snapshot of the blocks of all values."""
         copy = self.snapshot(())
         copy._rows = {number: rows.copy() for number, rows in self._rows.items()}
         return copy
@@ -524,7 +562,10 @@ class Blocks:
         return self._rows_of(part).memory_bytes if is_pointer(part) else 0
 
     def size_bytes_without(self, pointer: bytes, keys: Iterable[bytes]) -> int:
-        """Return the memory of a value's blocks, except those with these keys; 0 if it is gone."""
+        """Return the memory of the blocks that ``pointer`` refers to, except those in ``keys``.
+
+        Return 0 if the value no longer exists.
+        """
         rows = self._rows.get(value_id_of(pointer[1:]))
         return 0 if rows is None else rows.memory_bytes - memory_bytes_of(rows.blocks, keys)
 
@@ -538,9 +579,9 @@ class Blocks:
         return self.new_chunked_string(split_into_chunks(data))
 
     def new_chunked_string(self, chunks: Sequence[bytes]) -> bytes:
-        """Store a string that is already split as by ``split_into_chunks``. Return its pointer.
+        """Store a string that ``split_into_chunks`` has split, and return a pointer to its blocks.
 
-        The chunks are not copied.
+        Each chunk becomes one block, without being copied.
         """
         number = self._new_id()
         pointer = _STRING_POINTER.pack(_STRING, number, sum(map(len, chunks)))
@@ -561,7 +602,7 @@ class Blocks:
     # ---- Collections ----
 
     def new_collection(self) -> tuple[bytes, BlockDirectory]:
-        """Create an empty collection, and return its pointer and its directory.
+        """Create an empty collection, and return a pointer to it and the index of its blocks.
 
         The caller must add a block right away, because a collection without blocks can't be saved.
         """
@@ -576,7 +617,10 @@ class Blocks:
         return directory
 
     def add(self, directory: BlockDirectory, added: Sequence[tuple[int, bytes, int]]) -> None:
-        """Add new blocks, each as (index, block, count). See ``BlockDirectory.insert_all``."""
+        """Add new blocks to a collection, each given as (index to insert at, block, element count).
+
+        The indexes must ascend, and refer to the collection as it was before the call.
+        """
         if not added:
             return
         infos = []
@@ -602,10 +646,10 @@ class Blocks:
     # ---- Defragmentation ----
 
     def defragment(self) -> Iterator[Originals]:
-        """Copy the blocks of all values to new memory, in steps. Yields the replaced objects.
+        """Reallocate the blocks of all values, in steps, to defragment memory.
 
-        The caller may release the store lock between steps, so values may be added or deleted
-        meanwhile.
+        Each step yields the old objects, for the caller to free. The caller may release the store
+        lock between steps, so values may be added or deleted meanwhile.
         """
         originals: list[object] = []
         for number in [*self._rows]:
@@ -619,9 +663,9 @@ class Blocks:
         yield tuple(originals)
 
     def _move_blocks(self, number: int, start: int) -> Originals:
-        """Copy up to _MOVED_BLOCKS blocks of the value with id ``number`` to new memory.
+        """Reallocate up to _MOVED_BLOCKS blocks of the value with id ``number``, from ``start`` on.
 
-        Return the replaced objects, or an empty tuple if the value has no blocks from ``start`` on.
+        Return the old objects for the caller to free, or an empty tuple if no blocks are left.
         """
         rows = self._rows.get(number)
         if rows is None or start >= len(rows.blocks):
@@ -634,14 +678,15 @@ class Blocks:
         moved = rows.moved()
         self._rows[moved.id] = moved
         originals = moved.move_blocks(0, _MOVED_BLOCKS)
-        # The caller keeps the old object for a while. Do not let that keep large blocks alive.
+        # The defragmenter keeps the returned ``rows`` alive for a while. Empty it, so that it does
+        # not keep the old copies of large blocks alive too.
         rows.blocks = {}
         return (rows, *originals)
 
     # ---- Persistence ----
 
     def begin_flush(self) -> TableFlush[bytes]:
-        """Start a flush of the dirty blocks: see ``kvstore/data/engine/dirty_rows.py``."""
+        """Start saving the blocks that changed since the last save. See ``DirtyTracker``."""
         lost: dict[int, Mapping[bytes, bytes]] = {}
         return self.dirty.begin_flush(partial(_row, self._rows, lost), self.memory_bytes, lost)
 
@@ -663,7 +708,7 @@ class Blocks:
         self.dirty.clean_bytes = self.memory_bytes
 
     def recompute_hash(self) -> int:
-        """Compute ``hash`` from scratch, for hash checks."""
+        """Compute the sum of all blocks' hashes from scratch, to verify ``hash``."""
         return sum(
             sum(map(_hash, rows.blocks, rows.blocks.values())) for rows in self._rows.values()
         )
@@ -672,9 +717,10 @@ class Blocks:
 def _row(
     values: Mapping[int, ValueBlocks], lost: Mapping[int, Mapping[bytes, bytes]], key: bytes
 ) -> KeyRow | None:
-    """Return a block as a row for the disk, or None if it does not exist.
+    """Return the block with this key as a row to save, or None if there is no such block.
 
-    ``lost`` has the blocks of the values that were deleted after the flush began.
+    A save writes the state as of its start. So also look in ``lost``, which has the blocks of the
+    values that were deleted since then.
     """
     number = value_id_of(key)
     block = (values[number].blocks if number in values else lost.get(number, {})).get(key)
@@ -719,7 +765,7 @@ def chunk_key(pointer: bytes, number: int) -> bytes:
 
 
 def boundary(block: bytes) -> bytes:
-    """Return a block's boundary: the sort key that precedes its first element.
+    """Return a block's *boundary*: the bytes before its first element, by which blocks are ordered.
 
     Raises ValueError if the block has no element.
     """
@@ -732,7 +778,7 @@ def is_pointer(part: bytes) -> bool:
 
 
 def is_collection_pointer(part: bytes) -> bool:
-    """Whether a part of a value is the pointer to a collection in blocks."""
+    """Return whether ``part`` is a pointer to a collection's blocks."""
     return part.startswith(_COLLECTION)
 
 
@@ -747,7 +793,7 @@ def block_info(key: bytes, block: bytes) -> BlockInfo:
 
 
 def value_id_of(key: bytes) -> int:
-    """Return the id of the value that a block key belongs to; 0 for the row of the id counter."""
+    """Return the id of the value that a block key belongs to; 0 for the special key _LAST_ID."""
     return int.from_bytes(key[:_ID_BYTES])
 
 

@@ -1,12 +1,13 @@
-"""Bulk loading: builds a large collection in little more memory than it will take.
+"""Bulk loading: builds a large collection with little temporary memory.
 
-As Python objects, short elements take ten times as much memory as in blocks. So a command that
-stores a large result decodes only one *slice* of the elements at a time. The other elements wait in
-packed form, in the sorted runs of an ``ExternalSort``. The first block is written only when the
-whole result is known to fit into memory.
+As Python objects, short elements take ten times as much memory as in their stored form, packed into
+blocks. So a command such as SUNIONSTORE holds only one *slice* of its result, about 1 MiB, as
+Python objects at a time. The other elements wait in an ``ExternalSort``, joined into byte strings.
+The first block is written only when the whole result is known to fit under the memory limit.
 
-Rule: the constants here decide which elements share a block, and which commands are refused. Like
-those of ``kvstore/data/engine/block_constants.py``, they may change only with a new cluster level.
+Rule: the constants here decide which elements share a block, and which commands are refused, so all
+nodes must agree on them. Like those of ``kvstore/data/engine/block_constants.py``, they may change
+only with a new cluster level.
 """
 
 from __future__ import annotations
@@ -29,16 +30,23 @@ from kvstore.version import BULK_LOAD_LEVEL
 
 _T = TypeVar("_T")
 
-DECODED_BYTES_MAX: Final = 1 << 20  # the memory of one slice of decoded elements
-_PAGE_PAIRS: Final = 64  # pairs per packed page; a merge decodes one page of each run at a time
-# With 16 partitions, one decoded partition takes about half as much memory as the whole result does
-# in blocks. More partitions would be slower, because each one decodes all inline sources again.
+# A bulk load works on batches of elements that take about this much memory as Python objects.
+DECODED_BYTES_MAX: Final = 1 << 20
+# ``ExternalSort`` joins this many pairs into one byte string, a *page*. While it merges, it decodes
+# only one page of each sorted run at a time.
+_PAGE_PAIRS: Final = 64
+# A large set operation is split into at most this many ranges of members. With 16, one range takes
+# about half as much memory as Python objects as the whole result takes when stored. More ranges
+# would be slower, because small input sets are decoded again for each range.
 _PARTITIONS_MAX: Final = 16
 _FIRST: Final = itemgetter(0)
 
 
 def is_large(keys: Keyspace, count: int, size_bytes: int) -> bool:
-    """Return whether a result of this size needs bulk loading, and the cluster level allows it."""
+    """Return whether a result of this size should be built in batches, to save memory.
+
+    Always False until all members of the cluster support bulk loading.
+    """
     is_known = keys.context.level >= BULK_LOAD_LEVEL
     return is_known and read_bytes(count, size_bytes) > DECODED_BYTES_MAX
 
@@ -59,7 +67,10 @@ def slices(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_
 def split_if_large(
     keys: Keyspace, items: Iterable[_T], size_of: Callable[[_T], int]
 ) -> list[_T] | Iterator[list[_T]]:
-    """Return all items in one list, or an iterator of ``slices`` if they need bulk loading."""
+    """Return the items as one list if they are few, or else as an iterator of batches.
+
+    Until all members of the cluster support bulk loading, the result is always one list.
+    """
     if keys.context.level < BULK_LOAD_LEVEL:
         return [*items]
     rest = slices(items, size_of)
@@ -68,7 +79,7 @@ def split_if_large(
 
 
 def require_to_load(keys: Keyspace, kept_bytes: int, temporary_bytes: int = 0) -> None:
-    """Like ``Keyspace.require_memory``, plus room for the two slices that a bulk load holds."""
+    """Like ``Keyspace.require_memory``, plus room for the two batches that a bulk load decodes."""
     keys.require_memory(kept_bytes, temporary_bytes + 2 * DECODED_BYTES_MAX)
 
 
@@ -79,11 +90,11 @@ def pair_bytes(pair: Pair) -> int:
 def partitions(
     keys: Keyspace, maps: Sequence[BlockMap], decoded: Sequence[BlockMap]
 ) -> Iterator[Sequence[BlockMap]]:
-    """Split a set operation on ``maps`` into ranges of names, to bound its memory.
+    """Split a union, intersection or difference into ranges of members, to bound its memory.
 
-    For each range, yield views of all the maps that are limited to that range. ``decoded`` lists
-    the maps whose elements the caller will hold in memory, and the ranges divide those elements
-    evenly. If they are small, yield the maps themselves, once.
+    For each range, yield a list with one view of each of ``maps``, limited to that range.
+    ``decoded`` lists the maps whose members the caller will hold in memory. The ranges are chosen
+    to have equally many of those members. If there are only few, yield ``maps`` itself, once.
     """
     count, size_bytes = sum(map(len, decoded)), sum(each.size_bytes for each in decoded)
     if not is_large(keys, count, size_bytes):
@@ -101,18 +112,22 @@ def partitions(
 
 
 class ExternalSort:
-    """Sorts (name, value) pairs stably by name, and keeps them packed until they are taken."""
+    """Sorts (name, value) pairs stably by name, in little memory.
+
+    Each added batch is sorted and joined into a few byte strings. ``take`` merges the batches.
+    """
 
     def __init__(self, *, is_reversed: bool = False) -> None:
-        self.packed_bytes = 0  # the size of the pairs that are not taken yet
+        self.packed_bytes = 0  # the size of the pairs that ``take`` has not yielded yet
         self._count = 0
         self._is_reversed = is_reversed
-        self._runs: list[deque[bytes]] = []  # sorted runs, each a sequence of packed pages
+        # The sorted runs that ``take`` merges. Each byte string holds up to _PAGE_PAIRS pairs.
+        self._runs: list[deque[bytes]] = []
         self._last_name = b""
 
     @property
     def stored_bytes(self) -> int:
-        """An estimate of the memory that the pairs will take once they are stored in blocks."""
+        """An estimate of the memory that the pairs will take in a ``BlockMap``."""
         blocks_count = int(self.packed_bytes / (BLOCK_BYTES_MAX * MAP_FILL_FACTOR))
         return self.packed_bytes + BLOCK_OVERHEAD_BYTES * min(self._count, blocks_count)
 
@@ -130,7 +145,10 @@ class ExternalSort:
             self.packed_bytes += len(page)
 
     def add_values(self, values: Iterable[bytes]) -> None:
-        """Add a non-empty batch of values without names. They are taken in the order of adding."""
+        """Add a non-empty batch of values without sorting them.
+
+        All get the same empty name, so ``take`` yields them in the order in which they were added.
+        """
         self.add(zip(repeat(b""), values))
 
     def take(self) -> Iterator[Pair]:
@@ -141,7 +159,7 @@ class ExternalSort:
         )
 
     def load_into(self, target: BlockMap) -> None:
-        """Move all pairs into the empty map ``target``. Their names must be distinct."""
+        """Move all pairs, whose names must be distinct, into the empty map ``target``."""
         for part in slices(self.take(), pair_bytes):
             target.extend(part)
 

@@ -1,8 +1,9 @@
 """The base of ``BlockMap`` and ``BlockList``: element encoding, block splits and merges.
 
-In names and values, the bytes FD to FF are escaped as two bytes. So the marks FE and FF occur
-nowhere else: ``bytes.find`` finds an element, and ``bytes.split`` parses a block, at the speed of
-C. Escaping preserves the order of names.
+Within a block, the byte FF precedes each element, and FE separates a name from its value. In the
+names and values themselves, the bytes FD to FF are escaped as two bytes. So ``bytes.find`` finds an
+element, and ``bytes.split`` parses a block, at the speed of C. Escaping preserves the order of
+names.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ def escape(text: bytes) -> bytes:
     return text.replace(b"\xff", b"\xfd\x02") if 0xFF in text else text
 
 
-# Separates strings that are joined to be escaped in one call. It can't overlap with itself, so
-# splitting at it restores the strings, unless one of them contains the whole separator.
+# To escape many strings in one call, they are joined with this separator and split again
+# afterwards. Its bytes all differ, so the end of a string can't combine with it into a false match.
+# If a string contains the whole separator, the strings are escaped one by one instead.
 _SEPARATOR: Final = b"\x1e\x1d\x1c\x1b"
 
 
@@ -78,17 +80,21 @@ def unescape(text: bytes) -> bytes:
 
 
 class BlockCollection:
-    """A collection that is opened for commands. Its elements are either inline or in blocks."""
+    """A decoded view of a stored collection, through which commands read and change it.
+
+    A small collection is *inline*: one byte string in its key's value. A large one is in blocks.
+    """
 
     _fill_factor = FILL_FACTOR
 
     def __init__(self, blocks: Blocks, part: bytes = b"") -> None:
-        """``part`` is the stored form: inline elements, a pointer to blocks, or b"" if new."""
-        # The current stored form, which the caller must save under the key after a change. It is
-        # empty if there are no elements.
+        """``part`` is what the key stores: the elements, or a pointer to their blocks."""
+        # What the key has to store for this collection: the elements, a pointer to their blocks, or
+        # b"" if there are none. After a change, the caller must write it back to the key.
         self.part = part
         self._blocks = blocks
-        # The directory is None for an inline collection. ``part`` then serves as its only block.
+        # The index of the collection's blocks. It is None for a small collection, whose elements
+        # are all in ``part``. The methods then treat ``part`` as block 0.
         self._directory: BlockDirectory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
@@ -136,13 +142,14 @@ class BlockCollection:
             stop -= count - len(elements)
 
     def _delete_blocks(self, start: int, count: int) -> int:
-        """Remove as many whole blocks from index ``start`` on as have ``count`` elements at most.
+        """Remove whole blocks from block ``start`` on, but at most ``count`` elements.
 
         Return the number of elements removed.
         """
         directory = self._directory
         assert directory is not None
-        # No block is empty, so at most ``count`` blocks can qualify.
+        # Every block has at least one element, so only the next ``count`` blocks need to be looked
+        # at.
         ends = [*accumulate(directory.counts[start : start + count])]
         blocks_count = bisect_right(ends, count)
         self._blocks.remove(directory, start, start + blocks_count)
@@ -164,7 +171,7 @@ class BlockCollection:
     def _read(
         self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[_T]]
     ) -> list[_T]:
-        """The elements with indexes in [start, stop), decoded by ``elements_of``."""
+        """Return the elements with indexes in [start, stop). ``elements_of`` decodes one block."""
         start, stop = max(start, 0), min(stop, len(self))
         if start >= stop:
             return []
@@ -188,7 +195,10 @@ class BlockCollection:
             yield found
 
     def _write(self, at: int, block: bytes, count_delta: int) -> None:
-        """Replace a block, whose element count changes by ``count_delta``. May split or merge."""
+        """Replace the block at index ``at``, and split or merge it if its new size calls for that.
+
+        ``count_delta`` is how many more elements the new block has than the old one.
+        """
         directory = self._directory
         if directory is None:
             self.part = block
@@ -212,9 +222,9 @@ class BlockCollection:
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
         """Replace many blocks. ``written`` maps ascending block indexes to (block, element count).
 
-        Either no block loses elements, or no block gains any. A block that lost elements is never
-        split, however long it is. Splitting would shift the indexes of the blocks that are then
-        removed or merged.
+        One call must not both add and remove elements. Adding may split blocks, and removing may
+        delete or merge them, and a split would shift the indexes of the blocks to delete or merge.
+        For the same reason a block that lost elements is never split, however long it is.
         """
         directory = self._directory
         if directory is None:
@@ -265,9 +275,10 @@ class BlockCollection:
         return block.split(ELEMENT_MARK)[1:]
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """Return the boundary for a new block at index ``at``, between two neighbouring elements.
+        """Return the sort key for a new block that will be inserted at index ``at``.
 
-        ``before`` is None if no element precedes the new block.
+        ``after`` is the new block's first element. ``before`` is the element that precedes it in
+        the collection, or None if there is none.
         """
         raise NotImplementedError
 
@@ -282,7 +293,7 @@ class BlockCollection:
         self._blocks.add(self._directory, [*added])
 
     def _initial_boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
-        """Return a boundary for each group of elements, as the blocks of a new collection."""
+        """Return a sort key for each block of a new collection, given each block's elements."""
         raise NotImplementedError
 
     def _split_block(self, at: int, elements: Sequence[bytes]) -> None:
@@ -298,8 +309,8 @@ class BlockCollection:
         first = self._new_boundary(at + 1, elements[half - 1], elements[half])
         if not _is_worth_splitting(first, sizes[-1]):
             return
-        # The first block also holds names below its own boundary. Lower that boundary if needed, so
-        # that it stays below the boundary of the new block.
+        # A map's first block can hold names below its boundary (its nominal lowest name), so the
+        # new block's boundary may be lower still. Boundaries must ascend, so reset the first one.
         if first <= directory.boundaries[at]:
             directory.boundaries[at] = b""
         block = encode_block(directory.boundaries[at], elements[:half])
@@ -323,8 +334,8 @@ class BlockCollection:
     def _merge(self, directory: BlockDirectory, left: int) -> None:
         """Merge the block at index ``left`` with the next block."""
         block = self._block(left) + _block_without_boundary(self._block(left + 1))
-        # Keep the key of the newer block. A scan visits blocks from old to new, so it would miss
-        # elements that moved to an older block.
+        # The merged block takes the key of the newer of the two. HSCAN visits blocks from oldest to
+        # newest, so it could miss elements that moved into an older block.
         stays, goes = left, left + 1
         if directory.keys[goes] > directory.keys[stays]:
             stays, goes = goes, stays
@@ -343,7 +354,10 @@ def encode_block(first: bytes, elements: Sequence[bytes]) -> bytes:
 
 
 def _is_worth_splitting(boundary: bytes, block_bytes: int) -> bool:
-    """Return whether a block is large enough to justify the memory of a new block's boundary."""
+    """Return whether splitting a block is worth the memory for the new block's sort key.
+
+    That key, ``boundary``, is long if the names in the block share a long prefix.
+    """
     return len(boundary) * BOUNDARY_RATIO_MIN <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
 
 
@@ -352,7 +366,8 @@ def encode_blocks(
 ) -> tuple[list[bytes], list[int]]:
     """Encode each group of elements as a block. Return the blocks and their element counts.
 
-    A group whose boundary is too long to justify a block of its own joins the previous block.
+    ``boundaries`` has the sort key with which each block begins. If a key is so long that a
+    separate block would waste memory, its group is appended to the previous block.
     """
     blocks: list[bytes] = []
     counts: list[int] = []
@@ -372,7 +387,7 @@ def encode_blocks(
 
 def group_by_size(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
     """Split the elements into consecutive groups of up to ``bytes_max`` bytes."""
-    # The end offset of each element, counting one byte for its ELEMENT_MARK.
+    # ``ends[i]`` is the encoded size of the elements 0 to i, with one delimiter byte for each.
     ends = array("q", map(add, accumulate(map(len, elements)), numbers_from(1)))
     start = size_bytes = 0
     while start < len(elements):

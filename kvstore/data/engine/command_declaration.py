@@ -14,15 +14,17 @@ follow, and after a colon its key flags: see ``CommandSpec`` for both.
 
 **The parser** is the optional third argument. It sees only the request's arguments. It runs once on
 each node: when the request arrives there, or else when its log entry is applied. The function must
-not modify the parser's result, which may be used again (``kvstore/protocol/command.py``). The
-parser must find every mistake that needs no state, so that no such mistake gets into the log. If it
-rejects a logged command, the node concludes that a newer version wrote it. If the usage has
-``EXAT`` or requires a ``unix-`` time, the result must have an attribute ``expiry``, which tells
-whether the request has an absolute expiry.
+not modify the parser's result, which may be used again (``kvstore/protocol/command.py``). If the
+usage has ``EXAT`` or requires a ``unix-`` time, the result must have an attribute ``expiry``, which
+tells whether the request has an absolute expiry.
+
+The parser must find every mistake that needs no state, so that no such mistake gets into the log.
+If it nevertheless rejects a command from the log, the node concludes that a newer version wrote
+that command, and halts.
 
 **A size limit**, or a slow check, belongs in ``check=``. Applying the log entry does not run that
-check again unless the function fails. A limit must raise TooLargeError. That error is not taken as
-a sign of a newer version, so the limit can change without halting a node at an old entry.
+check again unless the function fails. A limit must raise TooLargeError, which does not make the
+node halt. So a later version can lower the limit, and still get past the older entries in its log.
 
 **The function** gets the keyspace first. Each further parameter gets the argument that has the same
 name in the usage. A parameter named ``argv`` gets the whole request, and an ``Argv`` with any other
@@ -46,7 +48,8 @@ from kvstore.protocol.command import options_of
 from kvstore.protocol.command_spec import NO_KEYS, CommandSpec, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
-# A command's function after its parameters are bound, in the form in which the store calls it.
+# The signature with which the store calls every command. An adapter picks the arguments of the
+# declared function out of argv.
 CommandFunction = Callable[[Keyspace, Argv], Reply]
 ArgumentParser = Callable[[Argv], object]
 
@@ -79,7 +82,7 @@ class CommandGroup:
     """The commands that a module declares. ``kvstore/commands/registry.py`` names each such module."""
 
     def __init__(self, group: str, level: int = 1) -> None:
-        """``level`` is the cluster level that the group's write commands need by default."""
+        """``level`` is the cluster level (feature version) that the writes need by default."""
         self.declared: list[tuple[CommandSpec, CommandFunction]] = []  # in source order
         self.read = cast("_DeclareMethod", partial(self._declare, "read", group=group))
         self.write = cast(
@@ -113,8 +116,9 @@ class CommandGroup:
             )
             if mistake := _declaration_error(spec):
                 raise TypeError(f"the declaration of '{usage}' {mistake}")
-            # Stacked decorators are applied from the bottom up. To keep source order, insert each
-            # command before the others of the same function.
+            # Several decorators on one function are applied from the bottom up. To list the
+            # commands in source order, insert this one before those already declared for the same
+            # function.
             if self._last[0] is not function:
                 self._last = function, len(self.declared)
             self.declared.insert(self._last[1], (spec, _bind_arguments(spec, function, parse)))
@@ -195,7 +199,10 @@ def _has_absolute_expiry(parse: Callable[[Argv], Any], argv: Argv) -> bool:
 
 
 def _key_positions(usage: str) -> KeyPositions:
-    """Return (first, last, step) of the keys in a usage, if they begin at argument 1 or 2."""
+    """Return the (first, last, step) of a command's keys in argv, derived from its usage string.
+
+    Return NO_KEYS if neither argument 1 nor 2 is a key, or if the keys follow ``numkeys``.
+    """
     tokens = [*re.sub(r"\[(?=key|source)|\]", "", usage).split(), ""]
     first = next((at for at, token in enumerate(tokens[:3]) if token in _KEYS), 0)
     if not first or tokens[first - 1] == "numkeys":
@@ -231,7 +238,7 @@ def _bind_arguments(
 def _parameter_positions(
     spec: CommandSpec, names: Sequence[str], types: Mapping[str, object]
 ) -> list[int | slice]:
-    """Return for each parameter of a command's function the index or slice of argv that it gets."""
+    """Return the index or slice of argv that goes to each parameter of a command's function."""
     tokens = spec.usage.partition(" [")[0].replace("-", "_").split()
     positions: list[int | slice] = []
     at = 0
@@ -254,8 +261,9 @@ def _parameter_positions(
     return positions
 
 
-# Adapters that call a command's function with its arguments from argv, indexed by the number of
-# arguments. The last adapter handles any number, but its call with ``*`` is three times as slow.
+# ``_BINDERS[n]`` wraps a command function that takes n arguments, so that it can be called with the
+# whole argv. The last entry handles any number of arguments. The others exist because its call with
+# ``*`` is three times as slow.
 _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do: lambda keys, argv: do(keys),
     lambda do, a: lambda keys, argv: do(keys, argv[a]),

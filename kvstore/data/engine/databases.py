@@ -13,9 +13,9 @@ from kvstore.protocol.arguments import DATABASES, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
 
-# Two on-disk table numbers are reserved, right after the default 16 databases. Existing files fix
-# these numbers, so the table numbers of any further databases skip them.
-SYSTEM_TABLE: Final = DATABASES  # system keys
+# On disk, database n is table n. But tables 16 and 17 hold other data, and existing files depend on
+# that. So from database 16 on, database n is table n + 2.
+SYSTEM_TABLE: Final = DATABASES  # state outside all databases, such as ACL users and settings
 BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
 
 
@@ -32,19 +32,20 @@ def database_of(number: int) -> int | None:
 
 
 class Databases(Generic[K]):
-    """The databases of a store, created lazily.
+    """The databases of a store. Each is created when it is first looked up.
 
-    Any thread may iterate over the existing ones, in order. Indexing requires the store lock.
+    Any thread may iterate over those that exist, in order. A lookup requires the store lock.
     """
 
     def __init__(self, make: Callable[[int], K]) -> None:
-        """``make`` is the owner's method that creates a database. It is referenced weakly.
+        """``make`` is a bound method that creates the database with a given number.
 
-        So the owner must still be alive whenever a new database is looked up.
+        Only a weak reference to it is kept. So the object that it is bound to must still be alive
+        whenever a new database is looked up.
         """
         self.count = DATABASES  # the number of databases that the cluster has agreed on
-        # A strong reference would form a cycle with the owner, and keep its memory from being
-        # freed.
+        # The object that ``make`` is bound to refers to this one. A strong reference back would
+        # form a cycle, and keep all the data in memory until the garbage collector runs.
         self._make = WeakMethod(make)
         self._made: dict[int, K] = {}
         # This tuple is replaced on each change, so other threads can iterate over it without a

@@ -1,19 +1,20 @@
-"""Tracks dirty rows: the rows of the state that changed since the last flush.
+"""Tracks dirty rows: the rows of the state that changed since they were last saved.
 
-A *row* is a key, a block or a client session. A *flush* hands the dirty rows, in slices, to the
-code that saves them. It has nothing to do with FLUSHDB.
+A *row* is the unit of saving: a key, a block of a large value, or a client session. A *flush* hands
+the dirty rows, in slices, to the code that writes them to disk. It has nothing to do with FLUSHDB.
 
-Each keyspace, the blocks and the client sessions own a ``DirtyTracker``, and report every row to it
-just before they change the row. The tracker also informs all others who must know of changes:
-blocked clients, apply observers and the script worker's cache.
+Each database has a ``DirtyTracker``, and so do the block store and the session table. They report
+every row to it just before they change the row. The tracker passes the news on to blocked clients,
+to the *observers* of applied writes (such as client-side caching and Redis replicas), and to the
+*script worker*, the process that runs scripts on a cached copy of some rows.
 
 Rule 1: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
 that changes before it is flushed is copied first (copy-on-write), and the copy is freed when it is
 handed out.
 
 Rule 2: ``unsaved_bytes`` is an upper estimate of the data that is not saved yet. It is computed as
-the table's memory minus the memory of the *clean* rows. So the owner reports a row's size only
-once, when the row becomes dirty.
+the table's memory minus the memory of the *clean* rows. So a row's size has to be reported only
+once, when the row becomes dirty, and not at each further change.
 
 The caller holds the store lock for all of this.
 """
@@ -38,50 +39,51 @@ SessionRow = tuple[int, bytes]  # session id, and the encoded state of the sessi
 
 
 class Table(StrEnum):
-    """The kinds of rows."""
+    """What a saved row holds: a key or a block of a large value (KEY), or a client session."""
 
     KEY = "key"
     SESSION = "session"
 
 
 class RowSlice(NamedTuple):
-    """A slice of a flush: rows to insert or replace, and keys to delete."""
+    """One batch of changes to write to disk: rows to insert or replace, and keys to delete."""
 
     table: Table
     rows: Sequence[KeyRow | SessionRow]
     deleted: Sequence[bytes | int]
     clear: bool = False  # delete all rows of the table first
-    database: int = 0  # the on-disk table number
+    database: int = 0  # the number of the on-disk table, which need not be a database's number
 
 
 _K = TypeVar("_K", bound=bytes | int)
 
 
-# If more of the script worker's cached rows have changed, its whole cache is dropped. Fetching the
-# rows that are still in use is then cheaper than sending the changes.
+# The process that runs scripts caches rows. If more than this many of them have changed, it drops
+# its whole cache, because fetching rows again on demand is cheaper than sending it every change.
 COPIED_CHANGES_MAX: Final = 5000
-# A slice of a flush ends at this size, because it keeps its values in memory until it is saved,
-# even if they are overwritten meanwhile.
+# The most bytes of values in one batch of rows to save. A batch keeps its values in memory until it
+# is on disk, even if clients overwrite them meanwhile, so it must be small.
 SLICE_BYTES_MAX: Final = 1 << 20
-# When a value with more rows than this is deleted, its rows are not examined one by one. A running
-# flush keeps all of them, whether it needs them or not.
+# When a value with more blocks than this is deleted, checking which of them are unsaved would take
+# too long. A save in progress then keeps them all in memory, in case it needs any.
 _CHECKED_ROWS_MAX: Final = 256
-# Defragmentation skips a larger set of dirty keys. Moving it would take too long, and a save will
-# soon empty it anyway.
+# Defragmentation skips the set of unsaved keys if it is larger than this. Reallocating the set
+# would take too long, and a save will soon empty it anyway.
 _MOVED_KEYS_MAX: Final = 50_000
-_COPY_OVERHEAD_BYTES: Final = 200  # the memory of a copied row, apart from its value
-# The disk space of a row or a tombstone, apart from a key's name and value. It covers the row's
-# numbers, and the key of a block.
+# The memory overhead of keeping a row's old content for a save in progress.
+_COPY_OVERHEAD_BYTES: Final = 200
+# The disk space that a row or a deletion marker takes in addition to the key's name and value. It
+# covers the version and expiry, and for a block its key.
 ROW_BYTES: Final = 48
 
 
 class ScriptWorkerRowTracker:
-    """The rows that the script worker has copies of, and which of them have changed since."""
+    """Tracks which rows the script worker has cached, and which of those have changed since."""
 
     def __init__(self) -> None:
-        self.sizes: dict[bytes, int] = {}  # the size of each cached row, by key
+        self.sizes: dict[bytes, int] = {}  # the size in bytes of each cached row, by key
         self.changed: dict[bytes, None] = {}
-        # Set if so much has changed that the script worker must drop its whole cache.
+        # Set if so many rows have changed that the script worker must drop its whole cache.
         self.is_invalidated = False
 
     def touch(self, key: bytes) -> None:
@@ -89,7 +91,7 @@ class ScriptWorkerRowTracker:
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        """Mark each of these rows as changed, if the script worker has a copy of it."""
+        """Mark each of these rows as changed, if the script worker has cached it."""
         for key in keys:
             self.touch(key)
             if self.is_invalidated:
@@ -101,23 +103,28 @@ class ScriptWorkerRowTracker:
             self.invalidate_all()
 
     def invalidate_all(self) -> None:
-        """Invalidate all copies, and stop tracking."""
+        """Mark the script worker's whole cache as stale, and forget which rows are in it."""
         self.is_invalidated = True
         self.sizes, self.changed = {}, {}
 
 
 class ModifiedKeys:
-    """The keys that one applied command has modified, for apply observers."""
+    """The keys that one command has modified.
+
+    After the command, this is passed to the subsystems that follow writes, such as the change feed
+    and client-side caching.
+    """
 
     def __init__(self) -> None:
         self.keys: dict[tuple[int, bytes], None] = {}  # an ordered set of (database, key)
-        # The databases that were flushed or swapped, each with the keys that it had before.
+        # For each database that the command emptied or swapped, the keys that it had before.
         self.emptied: dict[int, Collection[bytes]] = {}
-        # The keys that the command found expired. Logically they were gone before the command ran.
+        # The keys that the command deleted because it found them expired. Their deletion counts as
+        # having happened before the command.
         self.expired: list[tuple[int, bytes]] = []
         # The hash fields that were removed because they had expired, by (database, key).
         self.expired_fields: dict[tuple[int, bytes], list[bytes]] = {}
-        # The ids of the entries that XADD or XTRIM has removed under DELREF or ACKED.
+        # The ids of the stream entries that XADD or XTRIM trimmed with the option DELREF or ACKED.
         self.trimmed_ids: Sequence[int] = ()
 
     def __bool__(self) -> bool:
@@ -132,53 +139,62 @@ class ModifiedKeys:
 
 
 class DirtyTracker(Generic[_K]):
-    """The rows of one table that changed since the last flush began."""
+    """Tracks which rows of one table have changed since the last save began."""
 
     def __init__(self, table: Table, database: int = 0) -> None:
         self._table = table
         self.database = database
         # The table's number on disk: see ``kvstore/data/engine/databases.py``.
         self.table_number = database
-        # The keys of the dirty rows, in the order in which they changed. Rows that were written one
-        # after the other are adjacent in memory, so flushing them in this order takes half the
-        # time. ``TableFlush`` uses the dict's values to mark its progress.
+        # The keys of the unsaved rows, in the order in which they first changed. Saving in that
+        # order takes half the time, because rows that were written together are adjacent in memory.
+        # The dict's values are used only by ``TableFlush``, to mark the rows that it has processed.
         self._keys: dict[_K, object] = {}
-        # Set if all rows were deleted. ``_keys`` then has only the rows that changed afterwards.
+        # Set if all rows were deleted since the last save began, as by FLUSHDB. ``_keys`` then has
+        # only the rows that changed afterwards.
         self._cleared = False
-        # A large table that has replaced all rows, as in SWAPDB. All of its keys are dirty, but
-        # they are not listed in ``_keys``.
+        # Set by SWAPDB to the database's new key table, if that is large. All of its keys have to
+        # be saved, but listing them in ``_keys`` would take too long.
         self._replacement: KeyTable | None = None
-        # For each deleted value, the keys of its blocks. These keys are never used again.
+        # The block keys of each large value that was deleted since the last save began. The next
+        # save deletes those rows. Block keys are never reused, so no later write can conflict with
+        # that.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        self.clean_bytes = 0  # a lower bound on the memory of the rows that are not dirty
-        # The disk space that the dirty rows' tombstones and index entries take, in addition to
-        # ROW_BYTES per row.
+        self.clean_bytes = 0  # a lower bound on the memory of the rows that need no saving
+        # The disk space that saving the changed rows needs for deletion markers and index entries,
+        # in addition to ROW_BYTES per row. It is mostly the length of the keys' names.
         self.names_bytes = 0
-        # The dirty bytes, ``names_bytes`` and ``count`` that the running flush has taken over.
+        # What the save in progress is writing: (memory of its rows, their ``names_bytes``, their
+        # count). ``unsaved_bytes`` includes this until the save ends.
         self._flushed = 0, 0, 0
-        # Tracks the rows that the script worker has cached; None if it has none.
+        # Tracks the rows that the script worker has cached; None if it has cached none.
         self.cached_rows: ScriptWorkerRowTracker | None = None
         # ``awaited`` has the keys that clients are blocked on. When such a key changes, it is added
         # to ``woken`` as (database, key). Both dicts belong to ``LocalKeyState``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
-        self.modified: ModifiedKeys | None = None  # None: there are no apply observers
+        # Collects the keys that the running command modifies; None if no subsystem wants to know.
+        self.modified: ModifiedKeys | None = None
 
     @property
     def count(self) -> int:
-        """The number of dirty rows. All blocks of a deleted value together count as one."""
+        """The number of rows that need saving. A deleted value's blocks count as one row."""
         return len(self._keys) + len(self._dropped) + len(self._replacement or ())
 
     @property
     def touched_keys(self) -> Collection[_K]:
-        """The keys of the rows that were changed individually since the last flush or ``clear``."""
+        """The keys of the rows that changed since the last save began, or since ``clear``.
+
+        This omits rows that changed wholesale: a deleted value's blocks, or a large swapped
+        database.
+        """
         return self._keys.keys()
 
     def unsaved_bytes(self, memory_bytes: int) -> int:
         """Estimate the size of the rows that are not saved yet. Any thread may call this.
 
-        ``memory_bytes`` is the memory of the whole table.
+        ``memory_bytes`` is the current memory of all the table's rows, saved or not.
         """
         flushed_bytes, names_bytes, count = self._flushed
         rows_bytes = self._dirty_bytes(memory_bytes) + flushed_bytes
@@ -188,18 +204,19 @@ class DirtyTracker(Generic[_K]):
         return min(memory_bytes, max(0, memory_bytes - self.clean_bytes))
 
     def count_dirty(self, memory_bytes: int, names_bytes: int = 0) -> None:
-        """Account for rows that have just become dirty.
+        """Update the estimate of unsaved data, for rows that were saved and are now changing.
 
-        ``memory_bytes`` is their size before the change, and ``names_bytes`` the length of their
-        names.
+        ``memory_bytes`` is the rows' size before the change, and ``names_bytes`` is the total
+        length of their keys.
         """
         self.clean_bytes -= memory_bytes
         self.names_bytes += names_bytes
 
     def touch(self, key: _K) -> bool:
-        """Mark a row as dirty, just before it changes. Return whether it was clean until now.
+        """Mark a row as unsaved. Call this just before changing the row.
 
-        If it was clean, the caller must report its old size with ``count_dirty``.
+        Return True if this is the row's first change since the last save began. The caller must
+        then pass the row's old size to ``count_dirty``.
         """
         if self.modified is not None:
             assert isinstance(key, bytes)
@@ -217,29 +234,32 @@ class DirtyTracker(Generic[_K]):
         return True
 
     def record_expired(self, key: _K) -> None:
-        """Record for observers that a command found this key expired, and is about to delete it."""
+        """Record in ``modified`` that a command is deleting this key because it has expired."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.expired.append((self.database, key))
 
     def record_expired_fields(self, key: _K, names: Sequence[bytes]) -> None:
-        """Record for observers that these fields of a hash have expired and were removed."""
+        """Record in ``modified`` that these fields of a hash have expired and were removed."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.expired_fields.setdefault((self.database, key), []).extend(names)
 
     def touch_blocks(self, key: _K) -> None:
-        """Tell observers and blocked clients that a key's blocks change. Its own row stays clean."""
+        """Report a key as modified, and wake its blocked clients, without marking it as unsaved.
+
+        This is for a write that changes only the blocks of a large value, which are tracked
+        separately.
+        """
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.keys[self.database, key] = None
         self.wake(key)
 
     def record_trimmed(self, ids: Sequence[int]) -> None:
-        """Record for observers which stream entries were trimmed.
+        """Record in ``modified`` which stream entries were trimmed under DELREF or ACKED.
 
-        They need the ids after DELREF or ACKED, where the new length does not tell what was
-        removed.
+        With those options, the stream's new length does not tell which entries were removed.
         """
         if self.modified is not None:
             self.modified.trimmed_ids = ids
@@ -250,10 +270,10 @@ class DirtyTracker(Generic[_K]):
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> dict[_K, None]:
-        """Mark many rows as dirty, and return the keys of those that were clean.
+        """Mark many rows as unsaved, and return the keys of those that were not marked already.
 
-        Unlike ``touch``, this informs neither observers nor blocked clients. It is for blocks,
-        which have neither, and for the fast path of SET, which informs them separately.
+        Unlike ``touch``, this neither updates ``modified`` nor wakes blocked clients. Blocks of
+        large values need neither, and the fast path for pipelined SETs does both itself.
         """
         if self._flush is not None:
             for key in keys:
@@ -265,16 +285,20 @@ class DirtyTracker(Generic[_K]):
         return clean
 
     def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
-        """Mark new rows as dirty. Their keys must be new too, so that nobody has a copy to update."""
+        """Mark rows as unsaved whose keys did not exist before.
+
+        This is faster than ``touch_all``, because no save in progress and no cache can hold such a
+        row.
+        """
         self._keys.update(dict.fromkeys(keys))
 
     def drop(
         self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes], size_bytes: int
     ) -> None:
-        """Record that the value with id ``number`` was deleted, with all of its blocks.
+        """Record that the large value with id ``number`` was deleted, with all of its blocks.
 
-        ``keys`` and ``rows`` are its block keys and its blocks. They are not copied, so that a
-        large value is dropped quickly, and the caller must not change them afterwards.
+        ``keys`` lists the blocks' keys, and ``rows`` maps each key to its block. For speed both are
+        kept without being copied, so the caller must not change them afterwards.
         """
         if self._flush is not None:
             self._flush.preserve_dropped(number, rows, size_bytes)
@@ -289,7 +313,7 @@ class DirtyTracker(Generic[_K]):
     def clear(self, old: Collection[_K]) -> None:
         """Record that all rows were deleted. ``old`` has their keys.
 
-        A flush that is already running still saves the old rows.
+        A save that is already in progress still writes the old rows.
         """
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
@@ -301,7 +325,7 @@ class DirtyTracker(Generic[_K]):
             self.cached_rows.invalidate_all()
 
     def replace(self: DirtyTracker[bytes], old: KeyTable, new: KeyTable) -> None:
-        """Record that the rows of ``new`` have replaced all rows."""
+        """Record that SWAPDB has replaced the database's key table ``old`` with ``new``."""
         self.clear(old)
         if new.is_sharded:
             self._replacement = new
@@ -309,10 +333,10 @@ class DirtyTracker(Generic[_K]):
             self.mark_new_rows_dirty(new)
 
     def defragment(self: DirtyTracker[bytes]) -> Originals:
-        """Copy the keys of the dirty rows to new memory, and return the replaced objects.
+        """Reallocate the keys of the unsaved rows, to defragment memory. Return the old objects.
 
-        The name of a deleted key stays here until the next flush, and would pin otherwise free
-        memory.
+        After a key is deleted, its name stays here until the next save. Such leftover names would
+        keep pages allocated that are otherwise empty.
         """
         old = self._keys
         if len(old) > _MOVED_KEYS_MAX:
@@ -321,7 +345,11 @@ class DirtyTracker(Generic[_K]):
         return tuple(old)
 
     def swap_flushes(self, other: DirtyTracker[_K]) -> None:
-        """Exchange the running flushes of two trackers, after SWAPDB has exchanged their rows."""
+        """Exchange the saves in progress of two databases, because SWAPDB exchanged their keys.
+
+        Each save reads from the key table that it began with, and must hear of changes to that
+        table.
+        """
         self._flush, other._flush = other._flush, self._flush
 
     def begin_flush(
@@ -330,10 +358,10 @@ class DirtyTracker(Generic[_K]):
         memory_bytes: int,
         lost: dict[int, Mapping[_K, bytes]] | None = None,
     ) -> TableFlush[_K]:
-        """Start a flush of all dirty rows. ``row`` returns the current row for a key.
+        """Start a save of all changed rows. ``row`` returns the current row for a key.
 
-        If a value is deleted while the flush runs, its blocks are put into ``lost`` under the
-        value's id. ``row`` must look there too.
+        If a large value is deleted during the save, the save may still need its blocks. They are
+        then put into ``lost`` under the value's id, so ``row`` must look there too.
         """
         if self._replacement is None:
             flush = TableFlush(
@@ -348,12 +376,12 @@ class DirtyTracker(Generic[_K]):
         return flush
 
     def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
-        """End a flush. If it was not ``saved``, its rows become dirty again for the next flush.
+        """End a save. If it failed (``saved`` is False), the next save includes its rows again.
 
-        ``flush`` is None if this table was created after the flush began.
+        ``flush`` is None if this table was created after the save began.
         """
         (flushed_bytes, names_bytes, _), self._flushed, self._flush = self._flushed, (0, 0, 0), None
-        # If the table was cleared meanwhile, the unsaved rows are gone and need no saving.
+        # The rows of a failed save need no retry if FLUSHDB or the like has deleted them meanwhile.
         if flush is None or saved or self._cleared:
             return
         self._cleared = flush.clear
@@ -361,8 +389,8 @@ class DirtyTracker(Generic[_K]):
         if isinstance(flush, _WholeTableFlush):
             self._replacement = flush.source
             return
-        # Add the smaller set to the larger one, because copying a million keys would hold the store
-        # lock for too long.
+        # Merge the failed save's keys with those changed since. Add the smaller set to the larger
+        # one, because copying a million keys would hold the store lock for too long.
         small, large = sorted((self._keys, flush.keys), key=len)
         large.update(small)
         self._keys = large
@@ -370,7 +398,7 @@ class DirtyTracker(Generic[_K]):
 
 
 class TableFlush(Generic[_K]):
-    """A flush in progress: the dirty rows of one table, as of its start."""
+    """A save in progress: it yields one table's changed rows, as they were when it began."""
 
     def __init__(
         self,
@@ -383,8 +411,9 @@ class TableFlush(Generic[_K]):
         lost: dict[int, Mapping[_K, bytes]] | None,
     ) -> None:
         self.keys = keys  # no key is added or removed while the flush runs
-        # Once a row is handed out, its value in ``keys`` is set to this marker. Each flush has its
-        # own marker, because ``keys`` may still contain the marker of a failed flush.
+        # Once ``slices`` has read a row, its value in ``keys`` is set to this marker. Each save has
+        # its own marker, because ``keys`` may still contain the marker of an earlier save that
+        # failed.
         self._handed_out = object()
         self.dropped = dropped
         self.clear = clear
@@ -393,19 +422,19 @@ class TableFlush(Generic[_K]):
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left: Iterator[_K] = chain(keys, also_gone)
-        # The old content of the rows that changed after the flush began, and are not handed out
-        # yet.
+        # The old content of the rows that a write changed before this save got to read them.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
-        # Set once all rows are handed out. Saving them may take much longer.
+        # Set once ``slices`` has read all rows. From then on writes need not preserve old rows,
+        # although writing to disk may take much longer.
         self._is_taken = False
-        self.copied_bytes = 0  # the memory of old rows that only this flush keeps alive
+        self.copied_bytes = 0  # the memory of the old rows that are kept only for this save
 
     def _needs(self, key: _K) -> bool:
         return self.keys.get(key, self._handed_out) is not self._handed_out
 
     def preserve(self, key: _K) -> None:
-        """Copy the row of ``key``, which is about to change, if the flush still needs it."""
+        """Copy a row that is about to change, if this save has yet to read it."""
         if not self._is_taken and self._needs(key) and key not in self._preserved:
             self._copy_row(key)
 
@@ -414,20 +443,21 @@ class TableFlush(Generic[_K]):
         self.copied_bytes += _copy_bytes(row)
 
     def preserve_dropped(self, number: int, rows: Mapping[_K, bytes], size_bytes: int) -> None:
-        """Keep the blocks of a deleted value, if this flush may still need them."""
+        """Keep the blocks of a value that is being deleted, if this save may still need them."""
         if not self._is_taken and (len(rows) > _CHECKED_ROWS_MAX or any(map(self._needs, rows))):
             self._lost[number] = rows
             self.copied_bytes += size_bytes
 
     def slices(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowSlice]:
-        """Yield all changes in slices. Each slice is read under ``lock``."""
+        """Yield the changes to save, in batches. ``lock`` is held only while a batch is read."""
         if self.clear:
             yield RowSlice(self._table, (), (), clear=True, database=self._table_number)
         while True:
             with lock:
                 part = self._next_slice(rows_max)
             if part is None:
-                # Do this without the lock, because freeing much memory takes long.
+                # Free the blocks of deleted values that were kept for this save. That can take
+                # long, so it is done without the lock.
                 self._lost.clear()
                 self.copied_bytes = 0
                 return
@@ -458,7 +488,7 @@ class TableFlush(Generic[_K]):
 
 
 class _WholeTableFlush(TableFlush[bytes]):
-    """A flush of all rows of a sharded table, as after SWAPDB.
+    """A save of all keys of a large database, which is needed after SWAPDB.
 
     Listing all keys at once would take too long, so ``keys`` holds the keys of one shard at a time.
     """
@@ -466,9 +496,10 @@ class _WholeTableFlush(TableFlush[bytes]):
     def __init__(self, table_number: int, source: KeyTable) -> None:
         super().__init__(Table.KEY, table_number, {}, [], True, source.row, None)
         self.source = source
-        self._listed_count = 0  # how many shards have been loaded into ``keys``
-        # The keys that changed in shards which the flush has not reached yet, by shard number. A
-        # key that was deleted is no longer in its shard, so it must be remembered here.
+        self._listed_count = 0  # how many shards' keys have been put into ``keys`` so far
+        # The keys that changed in shards which this save has not reached yet, by shard number. If
+        # such a key was deleted, its shard no longer lists it, but the save must still write its
+        # old content.
         self._unlisted: defaultdict[int, list[bytes]] = defaultdict(list)
 
     def preserve(self, key: bytes) -> None:

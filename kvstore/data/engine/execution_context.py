@@ -1,7 +1,9 @@
 """``ExecutionContext``: the time, revision, counters and events of the running command.
 
-All databases of a store share one context. The rules in ``kvstore/data/engine/keyspace.py`` explain
-when a key counts as expired, and why a read can't decide that by its own clock.
+All databases of a store share one context. Its times are in *cluster time*, the clock by which TTLs
+count: it begins as Unix time, but does not jump when a system clock is set. The rules in
+``kvstore/data/engine/keyspace.py`` explain when a key counts as expired, and why a read can't
+decide that by its own clock.
 """
 
 from __future__ import annotations
@@ -11,16 +13,17 @@ from typing import Literal, NamedTuple, NewType
 from kvstore.data.engine.local_key_state import LocalKeyState
 from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
 
-# When a key expires, in milliseconds. A positive number is cluster time. A negative number is a
-# negated Unix time.
+# When a key expires, in milliseconds. A positive number comes from a TTL, and is in cluster time,
+# which does not jump when a system clock is set. An expiry that was given in Unix time, as by
+# EXPIREAT, is stored negated.
 ExpiryTime = NewType("ExpiryTime", int)
 
 
 class ExpiredKeysError(Exception):
-    """A read met a key that has expired by this node's clock, but not yet by the log's time.
+    """A read met a key that has expired by this node's clock, but not by the last log entry's time.
 
-    Another primary with a slower clock could still show that key. So the node first appends the
-    current time to the log, and then retries the read.
+    If the read reported the key as missing, a later primary with a slower clock could show it
+    again. So the node first appends the current time to the log, and then retries the read.
     """
 
 
@@ -33,32 +36,38 @@ class KeyspaceEvent(NamedTuple):
 
 
 class ExecutionContext:
-    """The time, revision and settings of the running command. The store sets them before each."""
+    """The time, revision and settings of the running command, as set by the store."""
 
     def __init__(self) -> None:
         self.now_ms = 0
         self.log_timestamp_ms = 0  # for a read: the timestamp of the latest log entry
         self.next_revision = 1  # the revision that this command gets if it changes anything
-        # What the command does when it meets an expired key. A log entry deletes the key. A read
-        # "reports" it by raising ExpiredKeysError, unless it had already expired at
-        # ``log_timestamp_ms``. A stale read just hides it.
+        # What the command does when it meets an expired key:
+        # - "delete" it, while a log entry is applied.
+        # - "report" it by raising ExpiredKeysError, in a normal read. If the key had already
+        #   expired by ``log_timestamp_ms``, it just counts as missing.
+        # - "hide" it, so that it counts as missing, in a read that may be stale.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
-        self.clock_offset_ms = 0  # how far Unix time is ahead of cluster time
+        self.clock_offset_ms = 0  # Unix time minus the cluster's own clock, ``now_ms``
         self.swap_count = 0  # how often this node has swapped databases
-        self.level = 1  # the cluster level
-        self.supports_unix_expiry = False  # whether all members can keep expiries in Unix time
-        self.supports_idle_times = False  # whether stream idle times are stored in cluster time
+        self.level = 1  # the cluster level: the feature version that all members support
+        # Whether the cluster level allows storing an expiry such as EXPIREAT's in Unix time.
+        self.supports_unix_expiry = False
+        # Whether the cluster level allows storing the delivery times of streams in cluster time, so
+        # that setting a system clock does not change idle times.
+        self.supports_idle_times = False
         # ---- Maintained by the keyspaces ----
         self.revision = 0  # the revision of the last write that changed something
-        # The last revision in which SPOP removed members, and the number of such SPOPs in that
-        # revision. The number gives each SPOP of a transaction its own random seed.
+        # (revision, count): how many SPOPs have removed members in that revision. All commands of a
+        # transaction share a revision, so the count is what gives each SPOP a different random
+        # seed.
         self.draws = 0, 0
         # ---- Not replicated ----
         self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
         self.local = LocalKeyState()
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:
-        """Set the cluster level and the clock offset that the members have agreed on."""
+        """Set the cluster's feature level, and the offset of Unix time from the cluster's clock."""
         self.level, self.clock_offset_ms = level, clock_offset_ms
         self.supports_unix_expiry = level >= UNIX_EXPIRY_LEVEL
         self.supports_idle_times = level >= IDLE_TIMES_LEVEL
@@ -69,7 +78,7 @@ class ExecutionContext:
         return self.now_ms + self.clock_offset_ms
 
     def to_cluster_ms(self, expires_at: ExpiryTime) -> int:
-        """Convert an expiry to cluster time, with the current clock offset."""
+        """Return an expiry on the same clock as ``now_ms``. An expiry in Unix time is converted."""
         return expires_at if expires_at >= 0 else -expires_at - self.clock_offset_ms
 
     def has_passed(self, expires_at: ExpiryTime) -> bool:
@@ -78,8 +87,8 @@ class ExecutionContext:
     def check_expired(self, expires_at: ExpiryTime) -> bool:
         """Return whether an expiry has passed.
 
-        For a read, raise ExpiredKeysError instead if it passed only after the log's latest
-        timestamp.
+        In a read, raise ExpiredKeysError instead if it has passed by this node's clock, but not by
+        the timestamp of the last log entry.
         """
         if expires_at > self.now_ms or not self.has_passed(expires_at):
             return False

@@ -1,20 +1,20 @@
 """Hashes with expiring fields.
 
 Most hashes have no such fields, and are just one ``BlockMap``. When a field first gets an expiry,
-the hash gets the type EXPIRING_HASH, which has four parts:
+the hash gets the type EXPIRING_HASH, which consists of three maps and a summary:
 
-    values      field -> value
-    expiries    field -> expiry
-    order       expiry and field, the earliest first -> nothing
-    next        the earliest expiry in cluster time and the earliest in Unix time, as text
+    values      maps each field to its value
+    expiries    maps each expiring field to its expiry
+    order       the (expiry, field) pairs, sorted, for finding the expired fields
+    next        the earliest expiry that was set as a TTL, and the earliest set in Unix time
 
-Rule 1: an expired field stays stored until a PURGE removes it
-(``kvstore/state/internal_entries.py``). Commands do not see it, and writing to it creates a new
-field. So no command has to remove a million fields at once.
+Rule 1: an expired field stays stored until the primary logs the internal command PURGE for it
+(``kvstore/state/internal_entries.py``). Until then commands do not see the field, and writing to it
+creates a new field. So no command has to remove a million fields at once.
 
-Rule 2: an expired field never comes back. As for keys, a read raises ExpiredKeysError if it meets a
-field that expired after the log's latest timestamp. See rule 2 of
-``kvstore/data/engine/keyspace.py``.
+Rule 2: an expired field never comes back, even if the next primary's clock is behind. So a read
+raises ExpiredKeysError if it meets a field that expired only after the last log entry's timestamp.
+Keys work the same way: see rule 2 of ``kvstore/data/engine/keyspace.py``.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ from kvstore.data.engine.execution_context import ExecutionContext, ExpiredKeysE
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, Value, ValueType, unpack
 
 _EXPIRY: Final = struct.Struct(">?Q")  # (whether the time is Unix time, the time in ms)
-# The first byte of an encoded expiry: 0 for cluster time, 1 for Unix time.
+# The first byte of an encoded expiry tells its clock: 0 for the cluster's own clock, which TTLs
+# use, and 1 for Unix time.
 _KINDS: Final = (b"\0", b"\1")
 
 
 def next_field_expiries(value: Value | None) -> Sequence[ExpiryTime]:
-    """Return a hash's earliest field expiry in cluster time and its earliest in Unix time.
+    """Return when the next fields of a hash expire; nothing if the value has no expiring fields.
 
-    Either may be missing. The result is empty for a value without expiring fields.
+    The result has up to two times, because TTLs and Unix times count on different clocks: it has
+    the earliest expiry on each.
     """
     if type(value) is not str or value[0] != EXPIRING_HASH.letter:
         return ()
@@ -60,7 +62,7 @@ def _decode_expiry(data: bytes) -> ExpiryTime:
 class ExpiringFields:
     """A hash with expiring fields, as the running command sees it.
 
-    The methods that ``BlockMap`` also has work as they do there, but ignore expired fields.
+    It can be used in place of a ``BlockMap``, and hides the fields that have expired.
     """
 
     def __init__(
@@ -72,19 +74,21 @@ class ExpiringFields:
         order: bytes = b"",
         next_: bytes = b"",
     ) -> None:
-        """Open a hash from the parts of its stored value. An ordinary hash has only ``values``."""
+        """Open a hash from its stored form. For a hash without expiries, pass only ``values``."""
         self.values = BlockMap(blocks, values)
         self._expiries = BlockMap(blocks, expiries)
         self._order = BlockMap(blocks, order)
-        # The encoded earliest expiries. None if they must be recomputed, because an expiry changed.
+        # The hash's earliest expiries, encoded for storing. None if an expiry has changed, so that
+        # ``to_parts`` must compute them again.
         self._next_part: bytes | None = next_
-        # The earliest expiries as they were when the command began.
+        # The hash's earliest expiries when it was opened. If none of them has passed, no field has
+        # expired.
         self._next = _parse_next_expiries(next_)
         self._blocks = blocks
         self._context = context
 
     def to_parts(self) -> tuple[ValueType, tuple[bytes, ...]]:
-        """The type and the parts to store for the hash."""
+        """Return the hash's type and stored form. The type is HASH if no expiry is left."""
         if not len(self._expiries):
             return HASH, (self.values.part,)
         if self._next_part is None:
@@ -96,9 +100,10 @@ class ExpiringFields:
     # ---- Expired fields ----
 
     def _expired_ranks(self, now_ms: int) -> Sequence[range]:
-        """Return the ranges of ranks in ``_order`` whose expiries have passed by ``now_ms``.
+        """Return the index ranges in ``_order`` of the fields that have expired by ``now_ms``.
 
-        There is one range for expiries in cluster time, and one for those in Unix time.
+        There are two ranges, because ``_order`` has all expiries that were set as TTLs first, and
+        then all that were set in Unix time.
         """
         if not any(map(self._context.has_passed, self._next)):
             return ()
@@ -111,7 +116,8 @@ class ExpiringFields:
     def _count_expired(self) -> int:
         """Return the number of expired fields.
 
-        For a read, raise ExpiredKeysError if a field expired after the log's latest timestamp.
+        In a read, raise ExpiredKeysError if a field has expired by this node's clock, but not by
+        the timestamp of the last log entry.
         """
         context = self._context
         count = sum(map(len, self._expired_ranks(context.now_ms)))
@@ -133,12 +139,14 @@ class ExpiringFields:
         return [name[_EXPIRY.size :] for name, _ in self._order.slice(start, stop)]
 
     def has_live_fields(self) -> bool:
-        """Return whether any field has not expired.
+        """Return whether at least one field has not expired.
 
-        Raises ExpiredKeysError only if the last fields expired after the log's latest timestamp.
+        In a read, raise ExpiredKeysError if all fields have expired by this node's clock, but not
+        all by the timestamp of the last log entry.
         """
-        # Suspend the read budget. KEYS and SCAN get here too, and a LongReadError would be of no
-        # use to them, because they can't be retried on a snapshot of a few keys.
+        # Lift the limit on how much a read may do. Exceeding it raises LongReadError, so that the
+        # command is retried on a snapshot of the keys that it names. But KEYS and SCAN get here
+        # too, and they name no keys.
         blocks = self._blocks
         budget, blocks.read_budget = blocks.read_budget, NO_LIMIT
         try:
@@ -197,7 +205,8 @@ class ExpiringFields:
 
     def sample(self, ranks: Iterable[int]) -> list[Pair]:
         gone = sorted(map(self.values.rank, self._expired_names()))
-        # The number of live fields before each expired field.
+        # ``ranks`` count only live fields, so each must skip the expired fields before it.
+        # ``left[i]`` is the number of live fields before the i-th expired field.
         left = [rank - at for at, rank in enumerate(gone)]
         return self.values.at_ranks(rank + bisect_right(left, rank) for rank in ranks)
 
@@ -229,8 +238,8 @@ class ExpiringFields:
     def set_expiry(self, name: bytes, expires_at: ExpiryTime | None) -> None:
         """Set a field's expiry, or remove it if ``expires_at`` is None.
 
-        The time must not have passed yet if this object is read again, because it would not count
-        the field as expired.
+        After setting a time that has already passed, do not read from this object again: its count
+        of expired fields could miss this field.
         """
         old, new = (
             self._expiries.get(name),

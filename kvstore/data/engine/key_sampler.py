@@ -10,10 +10,11 @@ from typing import Final
 
 from kvstore.data.table.key_table import KeyTable
 
-# A window consists of whole shards, and has at least this many keys if the table does.
+# The sampler draws from a *window*: a list of the keys of a few shards. Shards are added to it
+# until it has this many keys, or all keys of the table.
 _WINDOW_KEYS_MIN: Final = 256
-# A window is used for one draw per this many of its keys, and then replaced. That amortizes the
-# cost of listing the keys, and replaces the window before many new keys are missing from it.
+# A window of n keys serves n / _KEYS_PER_DRAW draws, and is then replaced by the next shards' keys.
+# That is long enough to amortize listing the keys, and short enough that the list stays fresh.
 _KEYS_PER_DRAW: Final = 16
 
 
@@ -29,11 +30,11 @@ class KeySampler:
         self._table = table
         self._only_expiring = only_expiring
         self._removed: set[bytes] = set()
-        # Used once most keys are excluded by ``remove``. It lists all remaining keys, and possibly
-        # excluded keys that no draw has hit yet.
+        # The list that ``_draw_from_rest`` draws from. It has all keys that are not excluded, and
+        # may still have some that are.
         self._rest: list[bytes] | None = None
         self._window: tuple[bytes, ...] = ()
-        self._draws_left = 0  # draws until the window moves
+        self._draws_left = 0  # draws until ``_window`` is refilled from the next shards
         self._next_shard = 0
 
     @property
@@ -42,7 +43,7 @@ class KeySampler:
         return (table.expiries.count if self._only_expiring else table.count) - len(self._removed)
 
     def remove(self, key: bytes) -> None:
-        """Exclude a key from the draws. The caller must ``add`` it back before the table changes."""
+        """Exclude a key from draws. The caller must ``add`` it back before the table changes."""
         self._removed.add(key)
 
     def add(self, key: bytes) -> None:
@@ -62,10 +63,11 @@ class KeySampler:
         return key
 
     def _draw_from_rest(self, uniform: Callable[[], float]) -> bytes:
-        """Draw a key when most keys are excluded, so that retrying at random would be slow.
+        """Draw a key from an explicit list of the keys that are not excluded.
 
-        This lists all keys once, a cost that the many calls of ``remove`` amortize. An excluded key
-        is dropped from the list when a draw first hits it.
+        This is used when most keys are excluded, because drawing from the whole table would then
+        need many retries. The list starts with all keys, and an excluded key is dropped from it
+        when a draw first hits it.
         """
         if self._rest is None:
             self._rest = [*(self._table.expiries if self._only_expiring else self._table)]

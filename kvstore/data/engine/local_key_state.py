@@ -1,8 +1,8 @@
-"""``LocalKeyState``: what one node knows about keys beside the replicated state.
+"""``LocalKeyState``: a node's unreplicated data about keys, such as hit counts and WATCHes.
 
-No command's effect depends on this state, and it is not saved. It belongs to the node rather than
-to the store, so it outlives a snapshot install. ``kvstore/state/local/local_state.py`` has the
-node's other local state.
+It is not saved, and it never affects what a logged command does. It belongs to the node rather than
+to the store, so it survives when a snapshot replaces the store.
+``kvstore/state/local/local_state.py`` has the node's other local state.
 """
 
 from __future__ import annotations
@@ -21,9 +21,12 @@ class WatchedKeys:
     def __init__(self) -> None:
         # The version of each (database, key) at the time of WATCH; 0 if the key did not exist.
         self.versions: dict[tuple[int, bytes], int] = {}
-        self.size_bytes = 0  # an upper bound on what these keys add to the log entry of EXEC
+        # An upper bound on the bytes that the watched keys and versions will add to EXEC's log
+        # entry.
+        self.size_bytes = 0
         # Set when a watched key is written or its database is swapped. Comparing versions at EXEC
-        # could miss that, for example if a key was created and deleted again.
+        # would miss some such changes: a key that was created and deleted again has the version 0
+        # both times.
         self.is_touched = False
 
 
@@ -32,22 +35,25 @@ class LocalKeyState:
 
     def __init__(self) -> None:
         self.removed_counts = {"expired": 0, "evicted": 0}  # keys removed by expiry or eviction
-        # How many keys and hash fields without an expiry have been given one. The purge of expired
-        # keys has to keep up with this rate.
+        # How many times a key or hash field without an expiry has been given one. The primary
+        # deletes expired keys faster when this grows quickly, so that writers can't outrun the
+        # deletion.
         self.new_expiries_count = 0
-        self.hits = 0  # keyspace_hits
+        self.hits = 0  # keyspace_hits in INFO
         self.misses = 0
         self.key_access = KeyAccessTracker()
         self.lazy_free = LazyFree()
-        # By database and key: the WATCHes, and the queues of blocked clients.
+        # ``watches[database][key]`` has the clients that WATCH a key, and
+        # ``awaited[database][key]`` has the queue of clients that are blocked on it.
         self.watches: defaultdict[int, dict[bytes, set[WatchedKeys]]] = defaultdict(dict)
         self.awaited: defaultdict[int, dict[bytes, Any]] = defaultdict(dict)
-        # The (database, key) pairs that have changed while clients were blocked on them.
+        # The (database, key) pairs that have changed while clients were blocked on them, so that
+        # those clients' commands should be tried again.
         self.ready_keys: dict[tuple[int, bytes], None] = {}
 
     @property
     def has_blocked_clients(self) -> bool:
-        """Whether a client of this node is blocked on a key. Any thread may ask."""
+        """Whether a client of this node is blocked on a key. Any thread may read this."""
         return any([*self.awaited.values()])  # copy, as another thread may add a database
 
     def touch_all_watches(self) -> None:

@@ -4,24 +4,25 @@ Each node records its own clients' accesses, and gossips them to the others
 (``kvstore/memory/access_gossip.py``). So all nodes agree within a second, and no node has to ask
 another.
 
-Rule 1: a key never appears to have been idle for longer than it really was. If no access is on
-record, IDLETIME counts from the time since which the records are complete
-(``KeyAccessTracker.since_ms``), as Redis counts from its start. So an application that deletes idle
-keys never deletes one that is in use.
+Rule 1: a key never appears to have been idle for longer than it really was. So an application that
+deletes idle keys never deletes one that is in use. If no access to a key is known, OBJECT IDLETIME
+assumes one at the start of the known history (``KeyAccessTracker.since_ms``), as Redis assumes one
+at its own start.
 
 Rule 2: a write is an access too. Its time follows from the key's version (``RevisionTimes``), so it
 is known for as long as the key exists.
 
 Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and key, because reads
 may name keys that are long or missing. Each fingerprint takes about 80 bytes. They are kept in two
-*generations*. When the recent generation is full, the older one is dropped and a new one begins. A
-generation is full at as many fingerprints as there are keys, but at least FINGERPRINTS_MIN; under
-LFU, also after that many accesses. So all keys in use are known, unless many other keys come and
-go.
+*generations*, the recent one and the older one. When the recent generation is full, it becomes the
+older one, and the former older one is dropped. A generation is full when it has as many
+fingerprints as the store has keys, but at least FINGERPRINTS_MIN. Under LFU it is also full after
+that many accesses. So every key in use is tracked, unless clients also access many short-lived
+keys.
 
-Rule 4: under ``--max-memory`` a generation is also full when it reaches its share of ``bytes_max``.
-If the policy evicts by access, the dropped generation goes into an archive, which only eviction
-reads (``kvstore/data/engine/access_archive.py``).
+Rule 4: under ``--max-memory`` a generation is also full when it takes a quarter of ``bytes_max``.
+If the eviction policy is LRU or LFU, the dropped generation goes into a compact archive, which only
+eviction reads (``kvstore/data/engine/access_archive.py``).
 
 Rule 5: a dropped generation is archived and freed in steps, over many calls of ``flush``. Eviction
 does not see its entries until they are archived. If the next generation fills up before that, a
@@ -46,22 +47,25 @@ from kvstore.data.table.moved_objects import Originals
 from kvstore.errors import BadRequestError
 
 FINGERPRINTS_MIN: Final = 100_000
-# Recording a key and gossiping it costs a tenth of a pipelined GET, so the rate is limited.
+# The most keys per second whose accesses are recorded and gossiped. Each costs a tenth as much as a
+# pipelined GET. If more keys are in use, their accesses stay buffered for longer.
 FLUSHED_KEYS_PER_S: Final = 10_000
-FLUSH_INTERVAL_MS: Final = 500  # the minimum interval, because each flush wakes all nodes
+# Accesses are gossiped at most this often, because each message wakes all nodes.
+FLUSH_INTERVAL_MS: Final = 500
 UNFLUSHED_BYTES_MAX: Final = 32 << 20
-# How many entries of a dropped generation one flush archives. That takes about 25 ms, and keeps
-# ahead of the rate at which new accesses are recorded.
+# How many entries of old, dropped access history one call of ``flush`` archives and frees. That
+# takes about 25 ms, and is more than the new entries that arrive between two calls.
 RETIRED_PER_FLUSH_MAX: Final = 20_000
-_OVERHEAD_BYTES: Final = 100  # the memory of a buffered key, apart from its name
+_OVERHEAD_BYTES: Final = 100  # the memory for buffering an access, apart from the key's name
 _FINGERPRINT_BYTES: Final = 80
-# Divisors of ``bytes_max``. Each of the two generations may take a quarter, each of the two buffers
-# an eighth, and the archive a quarter.
+# How the tracker's memory limit is divided. The recent and the older access history may each take
+# 1/4 of it, each of the two buffers of new accesses 1/8, and the archive 1/4.
 _GENERATION_SHARE: Final = 4
 _PENDING_SHARE: Final = 8
 _ARCHIVE_SHARE: Final = 4
-_SLOTS_PER_KEY: Final = 16  # slots in the archive for each key in the store
-# Archived access counts are halved after this many accesses per key.
+_SLOTS_PER_KEY: Final = 16  # the size of the ``AccessArchive``, in slots per key of the store
+# The LFU counts in the archive are halved whenever this many accesses per stored key have been
+# archived, so that old popularity fades.
 _AGING_ACCESSES_PER_KEY: Final = 32
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
@@ -76,19 +80,20 @@ _LFU_LOG_FACTOR: Final = 10
 _Keys = set[bytes] | Counter[bytes]
 _KeysByDatabase = defaultdict[int, _Keys]
 
-JUST_NOW: Final = 2**63  # later than any time
-# The time of a write may be overestimated by 1/_ERROR_SHARE of its age.
+JUST_NOW: Final = 2**63  # stands for a time too recent to be recorded; later than any real time
+# ``RevisionTimes`` may place a write too late by 1/_ERROR_SHARE of the write's age.
 _ERROR_SHARE: Final = 50
-# At this many samples they are thinned out, which leaves about half of them.
+# When ``RevisionTimes`` has this many samples, it discards about half of them.
 _POINTS_MAX: Final = 2000
 
 
 class RevisionTimes:
-    """Maps revisions, and so key versions, to the approximate time of the write.
+    """Estimates when a key was last written, from its version.
 
-    The state does not store the time of each write. Instead each node samples its current revision
-    periodically, and thins out older samples. A resulting time is never too early. It may be too
-    late by a fiftieth of its age, plus the sampling interval.
+    A key's version is the store's revision (its write counter) at that write. The time of the write
+    is not stored. Instead each node periodically samples (revision, time), and thins out older
+    samples. An estimate is never too early. It may be too late by a fiftieth of the write's age,
+    plus the sampling interval.
 
     One thread calls ``record``, and another may call ``merge``.
     """
@@ -108,22 +113,29 @@ class RevisionTimes:
             revisions.append(revision)
 
     def time_of(self, revision: int) -> int:
-        """Return the time of the first sample at or after ``revision``; JUST_NOW if there is none."""
+        """Return a time by which the write with this revision had happened.
+
+        Return JUST_NOW if the write is newer than all samples.
+        """
         revisions, times_ms = self._points
         index = bisect_left(revisions, revision)
         return times_ms[index] if index < len(revisions) else JUST_NOW
 
     def points(self) -> list[tuple[int, int]]:
-        """All samples, as (revision, time)."""
+        """Return all samples, as (revision, time at which the store had reached it)."""
         return [*zip(*self._points, strict=False)]
 
     def merge(self, points: Iterable[tuple[int, int]]) -> None:
-        """Merge another node's samples, and drop those that the error bound does not need."""
+        """Add another node's (revision, time) samples, and thin out the result.
+
+        A sample is discarded if ``time_of`` stays accurate enough without it.
+        """
         every = sorted({*self.points(), *points}, reverse=True)
         kept = every[:1]
         for (revision, time_ms), (_, before_ms) in pairwise([*every[1:], (0, 0)]):
-            # Without this sample, a write just after the previous sample would get the time of the
-            # next kept sample. Keep this one if that error is too large for the write's age.
+            # If this sample is discarded, a write as early as ``before_ms`` will be dated
+            # ``next_ms``. Keep the sample if that error is too large in relation to the write's
+            # age.
             next_ms = kept[-1][1]
             error_ms, age_ms = next_ms - before_ms, every[0][1] - next_ms
             if time_ms < next_ms and error_ms * _ERROR_SHARE > age_ms:
@@ -133,60 +145,64 @@ class RevisionTimes:
 
 
 class KeyAccessTracker:
-    """One node's record of when (LRU) or how often (LFU) each key was accessed.
+    """One node's data on when (LRU) or how often (LFU) each key was accessed.
 
-    Any thread may call ``record``. One thread calls ``flush``, and another ``merge_recent`` and
-    ``merge_history``.
+    Any thread may call ``record``. One thread calls ``flush``. Another adds what other nodes
+    report, with ``merge_recent`` and ``merge_history``.
     """
 
     def __init__(
         self, *, is_lfu: bool = False, revision_times: RevisionTimes | None = None
     ) -> None:
         self.is_lfu = is_lfu  # track how often keys are accessed, rather than when
-        # The memory limit for all records and buffers together. The default is no limit.
+        # The memory limit for everything that this tracker holds. The default is no limit.
         self.bytes_max = 1 << 62
-        self.has_archive = False  # set only if the eviction policy is LRU or LFU
+        # Whether old accesses are archived rather than forgotten. Only LRU or LFU eviction needs
+        # that.
+        self.has_archive = False
         self._archive: AccessArchive | None = None
-        self._unaged_count = 0  # under LFU, accesses archived since the counts were last halved
+        # Under LFU: how many accesses were added to the archive since its counts were last halved.
+        self._unaged_count = 0
         self.revision_times = revision_times or RevisionTimes()
-        # All accesses since this time are on record. JUST_NOW means that no period is covered yet.
+        # The tracker knows of all accesses since this time. It is JUST_NOW until tracking has
+        # begun.
         self.since_ms = JUST_NOW
-        self._began_ms = JUST_NOW  # when the recent generation began
-        self._left = FINGERPRINTS_MIN  # under LFU, accesses until the next generation
+        self._began_ms = JUST_NOW  # when ``_recent`` began to collect accesses
+        self._left = FINGERPRINTS_MIN  # under LFU: accesses until ``_recent`` counts as full
         self._recent, self._older = AccessGeneration(), AccessGeneration()
-        # The entries of the dropped generation that are not yet archived or freed.
+        # The former ``_older``, while its entries are archived and freed step by step.
         self._dropped: AccessGeneration | None = None
         self._new_key_set: Callable[[], _Keys] = Counter if is_lfu else set
-        # Local accesses that are not flushed yet. ``record`` adds to ``_pending``. A flush turns
-        # that into ``_closed``, and only the next flush reads it, because another thread may still
-        # be adding to it.
+        # Two buffers for this node's new accesses. ``record`` adds to ``_pending``, without a lock.
+        # ``flush`` renames that buffer to ``_closed``, but reads it only in its next call, because
+        # another thread may still be in the middle of adding to it.
         self._pending: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed_ms = 0
-        # ``flush`` holds this lock while it moves accesses from a buffer into a generation. Only
-        # ``frequency`` waits for it, so as not to count those accesses twice.
+        # ``flush`` holds this lock while it moves accesses from ``_closed`` to ``_recent``.
+        # ``frequency`` adds up both, and takes the lock so that it does not count an access twice.
         self._moving = Lock()
 
     def invalidate(self) -> None:
-        """Stop relying on the accesses that were recorded so far."""
+        """Restart the known history, so that no key counts as having been idle before now."""
         self.since_ms = self._began_ms = JUST_NOW
 
     def defragment(self) -> Iterator[Originals]:
-        """Copy the records to new memory, in steps. Any thread may call this."""
+        """Reallocate the history in steps, to defragment memory. Any thread may call this."""
         yield from self._older.defragment()
         yield from self._recent.defragment()
 
     # ---- Recording ----
 
     def record(self, database: int, keys: Iterable[bytes]) -> None:
-        """Record that this node has just accessed ``keys``."""
+        """Record that a client of this node has just accessed ``keys``."""
         self._pending[database].update(keys)
 
     def forget_count(self, database: int, key: bytes) -> None:
         """Under LFU, reset the access count of a deleted key, as Redis does.
 
-        Otherwise a key that is evicted and recreated in each round of a cyclic access pattern would
-        rank as high as a key that stays cached.
+        Suppose that clients cycle through more keys than fit into memory. Without the reset, a key
+        that is evicted and recreated in every round would rank as high as a key that stays cached.
         """
         fingerprint = crc32(key, database)
         self._recent.forget(fingerprint)
@@ -197,7 +213,8 @@ class KeyAccessTracker:
             archive.forget(fingerprint)
         for keys in (self._pending.get(database), self._closed.get(database)):
             if isinstance(keys, Counter) and key in keys:
-                # Set the count to 0 instead of deleting it, as ``flush`` may be iterating.
+                # Set the count to 0 instead of deleting the entry, because ``flush`` may be
+                # iterating over this Counter in another thread.
                 keys[key] = 0
 
     def forget_all_counts(self) -> None:
@@ -207,10 +224,11 @@ class KeyAccessTracker:
         self._pending, self._closed = defaultdict(self._new_key_set), defaultdict(self._new_key_set)
 
     def flush(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
-        """Move buffered accesses into the recent generation, and return them for gossiping.
+        """Move this node's buffered accesses into the history, and return them for gossiping.
 
-        Call this several times a second. If very many keys are in use, they stay buffered for
-        longer. Most of them are then accessed again meanwhile, which lowers the cost per access.
+        Call this several times a second. If very many keys are in use, accesses stay buffered for
+        several calls. Repeated accesses to a key then share one entry, which lowers the cost per
+        access.
         """
         self.revision_times.record(revision, now_ms)
         if self.since_ms == JUST_NOW:
@@ -239,13 +257,13 @@ class KeyAccessTracker:
         return used
 
     def _should_merge_pending(self, now_ms: int) -> bool:
-        """Return whether to close the pending buffer now, so that the next ``flush`` merges it."""
+        """Return whether it is time to hand the buffer ``_pending`` over to the next ``flush``."""
         count = size_bytes = 0
         for keys in [*self._pending.values()]:
             try:
                 some = [*map(len, islice(keys, 100))]
             except RuntimeError:  # another thread added a key during the iteration
-                return False  # the next call tries again
+                return False  # the next ``flush`` checks again
             count += len(keys)
             size_bytes += len(keys) * (_OVERHEAD_BYTES + sum(some) // max(1, len(some)))
         passed_ms = now_ms - self._closed_ms
@@ -253,10 +271,11 @@ class KeyAccessTracker:
         return is_due or size_bytes > min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
-        # Finish retiring the previously dropped generation. Usually nothing is left of it by now.
+        # Only one dropped generation can wait to be archived and freed, so finish the previous one.
+        # Usually nothing is left of it by now.
         while (dropped := self._dropped) is not None:
             self._retire_step(dropped, keys_count)
-        # Dropping the older generation loses the accesses from before the recent one began.
+        # Once ``_older`` is dropped, the known history reaches back only to when ``_recent`` began.
         if self._older:
             self.since_ms = max(self.since_ms, self._began_ms)
             self._dropped = self._older
@@ -268,7 +287,7 @@ class KeyAccessTracker:
             archive.halve_counts()
 
     def _retire_step(self, dropped: AccessGeneration, keys_count: int) -> None:
-        """Free some entries of the dropped generation, and archive them if there is an archive."""
+        """Free one batch of the old accesses in ``dropped``, and archive it if enabled."""
         part = dropped.take(RETIRED_PER_FLUSH_MAX)
         if not dropped:
             self._dropped = None
@@ -282,7 +301,11 @@ class KeyAccessTracker:
             archive.add_times(part)
 
     def _sized_archive(self, keys_count: int) -> AccessArchive:
-        """Return the archive. Start an empty one if it is too small for the keys or over the limit."""
+        """Return the archive of old accesses, after making sure that its size is suitable.
+
+        If the number of keys has outgrown it, or it exceeds its memory limit, it is replaced with
+        an empty one.
+        """
         slots_max = self.bytes_max // (
             _ARCHIVE_SHARE * AccessArchive.slot_bytes(is_lfu=self.is_lfu)
         )
@@ -293,7 +316,10 @@ class KeyAccessTracker:
         return archive
 
     def merge_recent(self, used: Mapping[int, int]) -> None:
-        """Merge new accesses from any node. ``used`` maps fingerprints to times or to counts."""
+        """Add new accesses, from this node or another, to the history.
+
+        ``used`` maps each key's CRC-32 to its access time (LRU) or its number of accesses (LFU).
+        """
         if self.is_lfu:
             self._recent.add_counts(used)
             self._left -= sum(used.values())
@@ -303,11 +329,14 @@ class KeyAccessTracker:
     # ---- Catching up a peer ----
 
     def all_fingerprints(self) -> Iterator[int]:
-        """Iterate over the fingerprints of both generations. Those that are in both come twice."""
+        """Iterate over the CRC-32s of all keys with known accesses. A key may occur twice."""
         return chain(self._older, self._recent)
 
     def export_history(self, fingerprints: Iterable[int]) -> Sequence[int]:
-        """The time or count of each fingerprint, for a peer's ``merge_history``."""
+        """Return the last access time (LRU) or the access count (LFU) for each key's CRC-32.
+
+        The result is sent to a node that is catching up, which passes it to ``merge_history``.
+        """
         return [
             *map(
                 self._weighted_access_count if self.is_lfu else self._flushed_last_access_ms,
@@ -316,8 +345,11 @@ class KeyAccessTracker:
         ]
 
     def merge_history(self, fingerprints: Iterable[int], known: Iterable[int]) -> None:
-        """Merge the history of a peer that has the same policy (LRU or LFU)."""
-        older = self._older  # no other thread adds to the older generation
+        """Add the access times or counts that another node's ``export_history`` returned.
+
+        Both nodes must track the same thing, LRU or LFU.
+        """
+        older = self._older  # write to ``_older``, to which no other thread adds
         newer: dict[int, int] = {}
         for fingerprint, value in zip(fingerprints, known, strict=True):
             if self.is_lfu:
@@ -327,7 +359,7 @@ class KeyAccessTracker:
         older.update(newer)
 
     def extend_history_to(self, since_ms: int) -> None:
-        """Record that a peer has sent all accesses since ``since_ms``."""
+        """Record that the history is complete back to ``since_ms``, thanks to a peer's data."""
         self.since_ms = min(self.since_ms, since_ms)
 
     # ---- What is known of a key ----
@@ -336,11 +368,14 @@ class KeyAccessTracker:
         return max(self._recent.get(fingerprint), self._older.get(fingerprint))
 
     def _weighted_access_count(self, fingerprint: int) -> int:
-        """Return twice the recent generation's access count, plus the older generation's count."""
+        """Return a key's LFU count, in which recent accesses weigh twice as much as older ones."""
         return 2 * self._recent.get(fingerprint) + self._older.get(fingerprint)
 
     def _unflushed_access_count(self, database: int, key: bytes) -> int:
-        """Return a key's number of buffered accesses. Under LRU, only zero or non-zero matters."""
+        """Return how many accesses to a key are still in the buffers.
+
+        Under LRU the buffers don't count repeats, so the result only tells whether there were any.
+        """
         count = 0
         for keys in (self._pending.get(database), self._closed.get(database)):
             if keys and key in keys:
@@ -359,8 +394,8 @@ class KeyAccessTracker:
         if self.is_lfu:
             count = self._recent.get(fingerprint) + self._older.get(fingerprint)
             return archived + count + self._unflushed_access_count(database, key)
-        # Rank by the second of the last access, like Redis' LRU clock. Within the same second, a
-        # key that was only written is evicted before a key that was read.
+        # Rank by the time of the last access in whole seconds, like Redis' LRU clock. On a tie, a
+        # key that was only written in that second is evicted before a key that was read in it.
         read_s = max(min(self._last_read_ms(database, key), now_ms) // 1000, archived)
         written_s = min(self.revision_times.time_of(version), now_ms) // 1000
         return max(2 * read_s + 1, 2 * written_s)
@@ -383,9 +418,10 @@ class KeyAccessTracker:
                 "An LFU maxmemory policy is not selected, access frequency not tracked. "
                 + _OTHER_POLICY
             )
-        # Redis increments its counter with a probability of 1 / (10 * steps + 1), so n steps take
-        # 5n² - 4n accesses on average. Solve that for n. The first access created the key, and does
-        # not count.
+        # Convert the access count to Redis' logarithmic counter. After n increments, Redis
+        # increments again with a probability of 1 / (10n + 1), so n increments take 5n² - 4n
+        # accesses on average. Solve that for n. The first access created the key, and does not
+        # count.
         with self._moving:
             flushed_count = self._weighted_access_count(crc32(key, database)) // 2
             uses = max(0, flushed_count + self._unflushed_access_count(database, key) - 1)

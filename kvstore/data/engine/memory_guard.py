@@ -1,14 +1,14 @@
-"""Refuses a command that would create more than fits into ``--max-memory``.
+"""Refuses a command that would create more data than fits into ``--max-memory``.
 
-When a node admits a request, it knows only the request's size. But SETBIT, COPY or SUNIONSTORE can
-create far more data than that. How much depends on the state, which an earlier command of the same
-transaction may change. So the command itself checks the limit before it changes anything: see
-``Keyspace.require_memory``. ``kvstore/state/dry_run.py`` turns those checks into a single decision
-for a whole transaction or script.
+When a request arrives, the node checks only the request's own size against the limit. But SETBIT,
+COPY or SUNIONSTORE can create far more data than that. How much depends on the state, which an
+earlier command of the same transaction may change. So the command itself checks the limit before it
+changes anything: see ``Keyspace.require_memory``. ``kvstore/state/dry_run.py`` turns those checks
+into a single decision for a whole transaction or script.
 
-Rule: all nodes must decide alike. So the limit comes from the log entry, not from the settings of
-the node that applies it. All sizes follow from the state and from
-``kvstore/data/engine/memory_constants.py``.
+Rule: all nodes must refuse the same commands. So the limit comes from the log entry, not from the
+settings of the node that applies it. And sizes are not measured, but computed from the state and
+from ``kvstore/data/engine/memory_constants.py``.
 """
 
 from __future__ import annotations
@@ -22,29 +22,33 @@ from kvstore.data.engine.memory_constants import (
 )
 from kvstore.errors import OutOfMemoryError
 
-# If a refused command needs more than 1/_TEMPORARY_SHARE of the limit for temporary copies, no keys
-# are evicted to make room for it.
+# When a command is refused, keys are normally evicted so that a retry can succeed. That is not done
+# if the command needs more than 1/_TEMPORARY_SHARE of the memory limit for temporary copies.
 _TEMPORARY_SHARE: Final = 3
 
 
 class MemoryGuard:
-    """The memory limit of the running command. All databases of a store share one."""
+    """Checks the running command against the memory limit. All databases share one guard."""
 
     def __init__(self) -> None:
-        # The limit for the data plus the command's temporary copies; 0 means no limit.
+        # The most memory that the stored data and the command's temporary copies may take together.
+        # 0 means no limit.
         self.bytes_max = 0
         # ---- Not replicated: they tell this node how much to evict ----
         # The memory that commands were allowed to create since eviction last reset this counter.
         self.granted_bytes = 0
-        # How much memory eviction should free for the retry of a refused command, and when that
-        # command was refused.
+        # How much memory the last refused command needed, and when it was refused. Eviction makes
+        # that much room, so that a retry can succeed.
         self.wanted_bytes = self.wanted_ms = 0
 
     def copy_wanted_from(self, other: MemoryGuard) -> None:
         self.wanted_bytes, self.wanted_ms = other.wanted_bytes, other.wanted_ms
 
     def require(self, used_bytes: int, kept_bytes: int, temporary_bytes: int, now_ms: int) -> None:
-        """Raise OutOfMemoryError unless the kept and temporary bytes fit on top of ``used_bytes``."""
+        """Raise OutOfMemoryError unless a command's new memory fits on top of ``used_bytes``.
+
+        ``kept_bytes`` stay in the store, and ``temporary_bytes`` are freed when the command ends.
+        """
         needed_bytes = kept_bytes + temporary_bytes
         if not self.bytes_max or used_bytes + needed_bytes <= self.bytes_max:
             self.granted_bytes += kept_bytes
@@ -61,10 +65,10 @@ class MemoryGuard:
 
 
 def build_bytes(count: int, size_bytes: int) -> int:
-    """The temporary memory for building a collection of ``count`` elements and ``size_bytes``."""
+    """Return the temporary memory needed to build a collection of this count and total size."""
     return count * BUILD_ELEMENT_BYTES + BUILD_COPIES * size_bytes
 
 
 def read_bytes(count: int, size_bytes: int) -> int:
-    """The temporary memory for holding ``count`` elements of ``size_bytes`` in one list or dict."""
+    """Return the memory that this many elements, of this total size, take as Python objects."""
     return count * READ_ELEMENT_BYTES + size_bytes

@@ -1,17 +1,17 @@
 """``OpenKey``: a key's collection, cached in decoded form for the next commands.
 
 The commands of a job queue go to the same few keys again and again. ``Keyspace.open`` decodes such
-a key once, and ``Keyspace.update`` then writes its new record without decoding the old one. A key
-in this cache is *open*.
+a key once, and ``Keyspace.update`` then writes the new value without decoding the old one. A key in
+this cache is *open*.
 
-Rule 1: no result may depend on which keys are open, because that differs between nodes. A cache
-entry is valid only while the table still holds the identical record object, and the collection's
-parts still equal those in the record. So a command that replaces a key, or abandons a change, need
-not invalidate the cache.
+Rule 1: no result may depend on which keys are open, because that differs between nodes. So
+``Keyspace.open`` validates a cache entry before each use. The key table must still hold the very
+``bytes`` object that was decoded, and the collection must have no changes that were not written
+back. A command that overwrites a key, or fails halfway, therefore need not invalidate the cache.
 
-Rule 2: the cache is cleared whenever a collection gets or loses its blocks, and a command does not
-open its key again before it calls ``update``. So ``update`` of an open key never has to change the
-index of keys with blocks.
+Rule 2: the cache is cleared whenever a collection is first split into blocks, or its blocks are
+deleted. A command never opens its key again between changing it and calling ``update``. So if
+``update`` finds the key in the cache, the index ``KeyTable.keys_with_blocks`` is still correct.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ from kvstore.data.table.records import (
     unpack_header,
 )
 
-# These two limits keep a store's cache of open keys within a few megabytes.
+# The most collections that are cached in decoded form, and the longest key name that is cached.
+# Together these limits keep the cache within a few megabytes.
 OPEN_KEYS_MAX: Final = 100
 OPEN_NAME_BYTES_MAX: Final = 1024
 
-MISSING: Final = b""  # stands for the record of a key that does not exist
+MISSING: Final = b""  # used in place of a key's stored bytes if the key does not exist
 
 
 class OpenKey:
-    """A cached key: its stored record, and the decoded collection.
+    """A cache entry: the bytes that are stored for a key, and the collection decoded from them.
 
     A key that does not exist can be cached too, with an empty collection.
     """
@@ -69,21 +70,22 @@ class OpenKey:
         parts: Sequence[bytes],
         collection: Any,
     ) -> None:
-        self.keyspace = keyspace  # needed because all databases share one cache
-        self.shard_number = shard_number  # the key's index in ``KeyTable.shard_at``
-        self.record = record  # MISSING if the key does not exist
+        self.keyspace = keyspace  # the key's database; the cache is shared by all databases
+        self.shard_number = shard_number  # where in ``KeyTable.shard_at`` the key's dict is
+        self.record = record  # the key's encoded version, expiry and value, or MISSING
         self.kind = kind
-        self.parts = parts  # the value's parts as they are in ``record``
+        self.parts = parts  # the collection's stored form, as contained in ``record``
         self.collection = collection
         self.expiry: ExpiryTime | None = None
         if record and record[0] & EXPIRES:
             self.expiry = unpack_expiring_header(record)[1]
-        # The key's multiplier in ``record_hash``. It is 0 until the first write computes it.
+        # The key's ``version_hash_multiplier``, which is needed to update the key's hash. It is 0
+        # until the first write computes it.
         self._weight = 0
 
     def _decode_hash_terms(self, key: bytes) -> None:
         record = self.record
-        self._weight = weight = crc32(key, len(key)) | 1  # ``version_hash_multiplier``, inlined
+        self._weight = weight = crc32(key, len(key)) | 1  # the same as ``version_hash_multiplier``
         if not record:
             self._version, self._data, self._crc = 0, b"", 0
             return
@@ -95,9 +97,10 @@ class OpenKey:
         self._crc = crc32(self._data, weight)
 
     def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
-        """Rebuild ``record`` with a new version and new parts. Return the change of its hash.
+        """Encode the key's new version and value into ``record``, and return how its hash changes.
 
-        If ``version`` or ``parts`` is None, the old value is kept.
+        ``parts`` is the collection's new stored form. Pass None for ``version`` or ``parts`` to
+        leave it unchanged.
         """
         if not self._weight:
             self._decode_hash_terms(key)
@@ -117,10 +120,9 @@ class OpenKey:
         return change
 
     def mark_deleted(self) -> None:
-        """Record that the key was deleted, but keep it cached.
+        """Record that the key was deleted, but keep its empty collection cached.
 
-        The list of a job queue is emptied and refilled all the time, so it will soon be needed
-        again.
+        A list that serves as a job queue is deleted whenever it runs empty, and soon created again.
         """
         self.record, self.expiry, self.parts = MISSING, None, self.kind.empty
         self._version = self._crc = 0

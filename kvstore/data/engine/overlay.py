@@ -1,11 +1,11 @@
-"""``Overlay``: a copy-on-write view of a store's databases, on which commands can be tried.
+"""``Overlay``: a copy-on-write view of a store's databases, on which writes can be tried out.
 
-A key is copied when a command first uses it, together with the directory of its blocks. The blocks
-themselves are immutable, and shared. The overlay counts memory exactly as the store would.
+The overlay counts memory exactly as the store would, so a trial run shows whether a transaction
+fits under the memory limit. A key is copied when a command first uses it. For a large value only
+the index of its blocks is copied, because the blocks are immutable and can be shared.
 
 Iterating over an overlay yields only the keys that it has copied, so commands such as KEYS can't
-run on it. It is meant for writes. The caller holds the store lock for as long as the overlay is in
-use.
+run on it. The caller holds the store lock for as long as the overlay is in use.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class Overlay:
         self.blocks = base.blocks.overlay()
         self.databases: Databases[Keyspace] = Databases(self._new_database)
         self.databases.count = base.databases.count
-        # Databases are created on first use. Create them now, because FLUSHALL and ``data_bytes``
-        # visit only the existing ones.
+        # Databases are normally created on first use. But FLUSHALL and ``data_bytes`` visit only
+        # those that exist, so create one now for each database of the real store.
         for keys in base.databases:
             self.databases[keys.number]
 
@@ -44,7 +44,7 @@ class Overlay:
 
 
 class _OverlayKeyspace(Keyspace):
-    """One database of an overlay."""
+    """A scratch copy of one database. It copies each key from the real database on first use."""
 
     def __init__(
         self,
@@ -56,8 +56,10 @@ class _OverlayKeyspace(Keyspace):
         super().__init__(context, base.number, databases, blocks)
         self.overheads, self.memory_bytes = base.overheads, base.memory_bytes
         self._inline_bytes_max, self._record_hash = base._inline_bytes_max, base._record_hash
-        self._base: Keyspace | None = base  # None after FLUSHDB
-        # The keys that were already looked up in the base, including those that it did not have.
+        # The real database. It is None after a FLUSHDB on this copy, so that no more keys are
+        # copied.
+        self._base: Keyspace | None = base
+        # The keys that were already looked up in the real database, whether or not they existed.
         self._copied: set[bytes] = set()
 
     def _copy_on_first_use(self, key: bytes) -> None:

@@ -1,9 +1,9 @@
-"""``PagedList``: a long list in which an insertion or deletion moves only the items of one page.
+"""``PagedList``: a long list that is stored in *pages*, to make insertions and deletions cheap.
 
-An insertion into a Python list moves all later items. In the block directory of a queue with a
-million jobs, that would move megabytes for each new block. A list of only a few pages stays a
-Python list, which is smaller and faster to index. The functions at the end of this file accept both
-kinds.
+An insertion into a Python list moves all later items, but here it moves only those of one page. The
+index of a collection's blocks uses this class. For a queue with a million jobs, each new block
+would otherwise move megabytes. A short list stays a Python list, which is smaller and faster to
+index. The functions at the end of this file accept both kinds.
 
 Rule: no result may depend on where pages end, because that differs between nodes.
 """
@@ -19,10 +19,10 @@ from typing import Any, ClassVar, Final, Self, TypeVar, overload
 _T = TypeVar("_T")
 
 _FIRST: Final = itemgetter(0)
-# A list of up to this many pages stays a Python list, because moving all of its items costs less
-# than finding their pages.
+# A Python list is converted to a ``PagedList`` only if it would fill more than this many pages.
+# Below that, shifting its items costs less than looking up pages.
 _FLAT_PAGES_MAX: Final = 4
-# A page that shrinks below 1/_SHRINK_FACTOR of the maximum size is merged with its neighbours.
+# A page that shrinks below 1/_SHRINK_FACTOR of ``page_items_max`` is merged with its neighbours.
 _SHRINK_FACTOR: Final = 8
 
 
@@ -36,9 +36,9 @@ class PagedList(Sequence[_T]):
     def __init__(self, items: Iterable[_T]) -> None:
         # Invariant: there is at least one page, and a page is empty only if the whole list is.
         self._pages: list[list[_T]] = []
-        # The position of each page's first item, followed by the position of the list's end. An
-        # item's index is its position minus ``_starts[0]``. So the list can grow at its head
-        # without changing the positions of the later pages.
+        # Where each page starts, and finally where the list ends. Only the differences matter: page
+        # n starts at the index ``_starts[n] - _starts[0]``. So inserting into the first page only
+        # has to lower ``_starts[0]``, rather than raise all the other numbers.
         self._starts: list[int] = []
         self._replace_pages(0, 0, self._cut([*items]))
 
@@ -87,7 +87,10 @@ class PagedList(Sequence[_T]):
         return self._starts[number] - self._starts[0] + bisect_right(self._pages[number], item)
 
     def _locate(self, at: int) -> tuple[int, int]:
-        """Return (page number, offset in the page) for an index. ``len(self)`` is in the last page."""
+        """Return (page number, offset in that page) for a list index.
+
+        The index ``len(self)`` is allowed, and gives the end of the last page.
+        """
         starts = self._starts
         position = at + (starts[0] if at >= 0 else starts[-1])
         number = bisect_right(starts, position, 0, len(self._pages)) - 1
@@ -103,8 +106,8 @@ class PagedList(Sequence[_T]):
             self._edit_page(number, offset, offset + stop - start, items)
             self._shift_starts(number, growth)
             return
-        # Split the items into pages anew, together with the neighbouring pages, so that no page
-        # stays small.
+        # The change spans pages, or makes its page too large or too small. Join the affected pages
+        # with their neighbours, apply the change, and cut the result into pages again.
         first, end = max(number - 1, 0), self._locate(stop)[0] + 2
         joined = [*chain.from_iterable(self._pages[first:end])]
         skipped = self._starts[first] - self._starts[0]
@@ -114,8 +117,8 @@ class PagedList(Sequence[_T]):
     def _shift_starts(self, number: int, growth: int) -> None:
         """Update ``_starts`` after page ``number`` has grown by ``growth`` items.
 
-        Either the positions before the page move down, or those after it move up, whichever are
-        fewer.
+        Only the differences between the starts matter. So either lower the starts up to this page,
+        or raise those after it, whichever changes fewer numbers.
         """
         starts, after = self._starts, number + 1
         if 2 * after <= len(starts):
@@ -124,7 +127,7 @@ class PagedList(Sequence[_T]):
             starts[after:] = [start + growth for start in starts[after:]]
 
     def _cut(self, items: list[_T]) -> list[list[_T]]:
-        """Cut items into equal pages that are at least half full, or into a single one."""
+        """Cut the items into equal pages, each at least half full unless there is only one."""
         count = max(2 * len(items) // self.page_items_max, 1)
         ends = [len(items) * number // count for number in range(count + 1)]
         return [items[start:stop] for start, stop in pairwise(ends)]
@@ -138,21 +141,23 @@ class PagedList(Sequence[_T]):
 
 
 class PagedCounts(PagedList[int]):
-    """The element counts of a collection's blocks, in pages.
+    """A ``PagedList`` of the number of elements in each block of a collection.
 
-    The sum of each page is stored, so finding the block for a rank need not add up all counts.
+    It also stores the sum of each page. So finding the block that holds the n-th element need not
+    add up all counts.
     """
 
     __slots__ = ("_sums",)
 
-    page_items_max = 512  # smaller, because each search sums the counts of one page
+    # Pages are smaller than in the base class, because ``find_rank`` walks through one page.
+    page_items_max = 512
 
     def __init__(self, items: Iterable[int]) -> None:
         self._sums: list[int] = []
         super().__init__(items)
 
     def add(self, at: int, more: int) -> int:
-        """Add to a count, and return the result."""
+        """Add ``more`` to the count at index ``at``, and return the new count."""
         number, offset = self._locate(at)
         self._pages[number][offset] += more
         self._sums[number] += more
@@ -163,7 +168,10 @@ class PagedCounts(PagedList[int]):
         return sum(self._sums[:number]) + sum(self._pages[number][:offset])
 
     def find_rank(self, rank: int, total: int) -> tuple[int, int]:
-        """Return (block index, rank within that block) for an element's rank among ``total``."""
+        """Return (block index, index within that block) for the collection's element at ``rank``.
+
+        ``total`` is the sum of all counts.
+        """
         number, rank = find_rank(self._sums, rank, total)
         offset, rank = find_rank(self._pages[number], rank, self._sums[number])
         return self._starts[number] - self._starts[0] + offset, rank

@@ -1,7 +1,7 @@
 """Deterministic random numbers for SPOP, and random numbers for reads such as SRANDMEMBER.
 
-The seed of a write follows from the log, so all nodes draw the same members, and so does the script
-worker. Each read gets a new seed.
+SPOP must remove the same members on every node, and also in the process that runs scripts. So its
+seed is computed from the replicated state. Each read gets a new seed.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import TooLargeError
 from kvstore.version import DRAWS_LEVEL
 
-# The limit for a negative count, which allows repeats. Without a limit, a small collection could
-# give a reply of any size.
+# The most elements that SRANDMEMBER and the like return for a negative count, which allows repeats.
+# Without a limit, a small collection could give a reply of any size.
 REPEATED_MAX: Final = 100_000
 
 _MASK: Final = 2**64 - 1
@@ -36,11 +36,14 @@ class DeterministicRng:
 
     @classmethod
     def for_write(cls, context: ExecutionContext, key: bytes, length: int) -> DeterministicRng:
-        """Return the generator for a write that removes random members from a set of this length.
+        """Return the generator for an SPOP on the set ``key``, which has ``length`` members.
 
-        All commands of a transaction or script have the same revision, so a counter makes their
-        seeds differ. Call this only if the write will change the key. A script's calls that change
-        nothing are not logged, so they would advance the counter on one node only.
+        The seed depends on the revision, which all commands of a transaction or script share. So
+        each call also advances a counter, to give each SPOP a different seed.
+
+        Call this only if the SPOP will remove something. A script's commands that change nothing
+        are left out of the log. They would advance the counter where the script runs, but not where
+        its log entry is applied.
         """
         seed = crc32(b"%d %d %b" % (context.next_revision, length, key))
         if context.level < DRAWS_LEVEL:
@@ -59,7 +62,7 @@ class DeterministicRng:
         return (number ^ number >> 31) * limit >> 64
 
     def sample_ranks(self, length: int, count: int) -> list[int]:
-        """Draw ``count`` ranks below ``length``. As in Redis, a negative count allows repeats.
+        """Draw ``count`` random indexes below ``length``. A negative count allows repeats.
 
         Raises TooLargeError.
         """
@@ -78,12 +81,14 @@ class DeterministicRng:
 
 
 def random_ranks_for_read(keys: Keyspace, length: int, count: int | None) -> list[int]:
-    """Draw random ranks below ``length`` for a read; one rank if ``count`` is None.
+    """Draw the random indexes for SRANDMEMBER and the like; a single one if ``count`` is None.
 
-    Raises LongReadError. See ``DeterministicRng.sample_ranks`` for the meaning of ``count``.
+    As in Redis, a negative count allows repeats. Raises LongReadError if there are too many to draw
+    while holding the store lock.
     """
     count = 1 if count is None else count
     drawn_count = 0 if count >= length else abs(count)
-    # Charge the read budget first, because just drawing many ranks could stall other clients.
+    # Check the limit on a read's work before drawing, because even the drawing could hold the store
+    # lock for too long.
     keys.blocks.charge_read(drawn_count)
     return DeterministicRng.for_read(keys.context).sample_ranks(length, count)

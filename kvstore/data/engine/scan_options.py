@@ -12,7 +12,7 @@ from kvstore.protocol.replies import Argv
 
 Value = TypeVar("Value")
 
-# Redis reads a cursor with C's strtoul.
+# Redis reads a cursor with C's strtoul, so a sign and an empty string are accepted.
 _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,20})?")
 
 
@@ -64,7 +64,7 @@ def parse_scan_options(argv: Argv, start: int) -> ScanOptions:
 
 
 class Scannable(Protocol[Value]):
-    """Names with their values, such as a ``BlockMap``."""
+    """A collection that HSCAN, SSCAN or ZSCAN can iterate over, such as a ``BlockMap``."""
 
     def __len__(self) -> int: ...
 

@@ -2,15 +2,15 @@
 
 Redis runs one command after the other, so two commands there hardly ever see the same microsecond.
 Here several nodes answer TIME at once, and many scripts run under the timestamp of one log entry.
-Each node, and the primary's script runner, is a *source* of timestamps.
+Each node is a *source* of timestamps, and the process that runs the primary's scripts is another.
 
 Rule 1: a source never repeats a timestamp. If its clock has not passed its last timestamp yet, it
 counts up from that timestamp.
 
-Rule 2: the timestamps of different sources end in different digits. So sources need no
-coordination, and it does no harm if the next primary's clock is slightly behind. Scripts on the
-primary use 0, 1 or 2, depending on its term. The digits 3 to 9 belong to the nodes, and a script on
-a secondary uses that node's digit.
+Rule 2: the timestamps of different sources, in microseconds, end in different decimal digits. So
+sources need no coordination. Scripts on the primary use the Raft term modulo 3, so that they don't
+collide with those of the previous primary even if the new one's clock is slightly behind. The
+digits 3 to 9 belong to the nodes, and a script on a secondary uses that node's digit.
 
 Rule 3: with more than seven members, several nodes share a last digit. Their timestamps then differ
 in the tens.
@@ -26,24 +26,29 @@ from typing import Final
 
 _SCRIPT_DIGITS: Final = 3
 _NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
-# Passed in place of a last digit for scripts that run on a secondary. They must ask that node for
-# their timestamps.
+# The process that runs scripts is normally told which last digit its timestamps must have. On a
+# secondary it gets this value instead, which means: ask the node for each timestamp.
 ASK_FOR_TIME: Final = -1
-# If the system clock is set back by at least this much, the timestamps jump back with it, as in
-# Redis. Otherwise they would barely advance until the clock had caught up.
+# If the system clock is set back by at least this much, TIME jumps back with it, as in Redis.
+# Otherwise TIME, which must keep increasing, would nearly stand still until the clock had caught
+# up.
 CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
 def timestamp_digit_for_term(term: int) -> int:
-    """Return the last digit of the timestamps that the primary's scripts get in this term."""
+    """Return the last digit for TIME's microseconds in the primary's scripts during this Raft term.
+
+    Consecutive terms get different digits, so that their timestamps can't collide.
+    """
     return term % _SCRIPT_DIGITS
 
 
 def node_timestamp_slot(position: int, members_count: int) -> tuple[int, int]:
-    """Return (remainder, modulus) for the node at this position among the members.
+    """Return the (remainder, modulus) that keeps a node's TIME replies distinct from all others.
 
-    The node uses only timestamps with ``timestamp % modulus == remainder``. With up to seven
-    members the modulus is 10, which is compatible with older versions.
+    ``position`` is the node's index among the members. The node uses only timestamps with
+    ``timestamp % modulus == remainder``. With up to seven members the modulus is 10, which is
+    compatible with older versions.
     """
     group, digit = divmod(position, _NODE_DIGITS)
     groups_count = max(1, math.ceil(members_count / _NODE_DIGITS))
@@ -51,14 +56,18 @@ def node_timestamp_slot(position: int, members_count: int) -> tuple[int, int]:
 
 
 class UniqueTimestamps:
-    """Generates one source's strictly increasing timestamps, in microseconds."""
+    """Generates strictly increasing timestamps in microseconds, for one node or script worker."""
 
     def __init__(self) -> None:
         self._last_us = 0
         self._latest_clock_us = 0  # the highest clock reading; ``_last_us`` may be ahead of it
 
     def next(self, now_us: int, remainder: int, modulus: int = 10) -> int:
-        """Return the first unused time ``t >= now_us`` with ``t % modulus == remainder``."""
+        """Return the next timestamp that is at least ``now_us`` and has this remainder.
+
+        Each node uses a different ``remainder`` modulo ``modulus``, so their timestamps never
+        collide.
+        """
         if now_us <= self._latest_clock_us - CLOCK_STEP_BACK_US:
             self._last_us = self._latest_clock_us = 0
         self._latest_clock_us = max(self._latest_clock_us, now_us)

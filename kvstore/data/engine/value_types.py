@@ -1,11 +1,13 @@
-"""The value types, and how a value is packed in memory.
+"""The value types, and how a value is *packed* into one object in memory.
 
-An inline string is ``bytes``. Any other value is a ``str``: a letter for its type, then its
-*parts*, one character per byte. A part is either inline content or a pointer to blocks.
+A short Redis string is stored as ``bytes``. Any other value is a ``str`` with one character per
+byte: a letter for its type, followed by its *parts*. A list has one part, for example, and a sorted
+set has two. A part holds either the content itself, or a pointer to the blocks into which large
+content is split.
 
-``str`` is used because Python's garbage collector skips dicts that hold only such objects. With a
-dict or an instance for each hash, it would visit every key, which takes 60 ms for a million. On
-disk, too, text versus bytes distinguishes a packed value from a string.
+Using ``str`` tells these values from Redis strings, in memory and on disk, without a wrapper
+object. Python's garbage collector ignores ``str`` and ``bytes``. With a dict or an instance for
+each value it would visit every key, which takes 60 ms for a million.
 """
 
 from __future__ import annotations
@@ -16,12 +18,12 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 
-# The bytes of a string, or a packed str for anything else.
+# A stored value: ``bytes`` for a short Redis string, and a ``str`` made by ``pack`` for all others.
 Value = bytes | str
 
 
 class ValueType:
-    """A type of value that is packed into a str."""
+    """The type of a collection or of a very long string, and how such a value is encoded."""
 
     __slots__ = ("code", "empty", "letter", "name", "parts", "prefix")
 
@@ -44,8 +46,8 @@ STREAM: Final = ValueType("x", "stream", parts=3)
 _TYPES: Final = {
     each.letter: each for each in (LONG_STRING, HASH, EXPIRING_HASH, LIST, SET, SORTED_SET, STREAM)
 }
-# A packed value stores the lengths of all its parts but the last. These are the formats of those
-# lengths, by the number of parts.
+# An encoded value with n parts begins with the lengths of the first n - 1, so that it can be split
+# again. ``_LENGTHS[n]`` is the format of those lengths.
 _LENGTHS: Final = {
     count: struct.Struct(f">{count - 1}I") for count in {kind.parts for kind in _TYPES.values()}
 }
@@ -61,7 +63,7 @@ class WrongTypeError(BadRequestError):
 
 
 def type_of(value: str) -> ValueType:
-    """Return the type of a packed value. Raises KeyError for an unknown type letter."""
+    """Return the type of a value that ``pack`` has encoded. Raises KeyError for an unknown type."""
     return _TYPES[value[0]]
 
 
@@ -71,12 +73,12 @@ def type_name_of(value: Value) -> str:
 
 
 def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
-    """Pack a type and its parts into a value."""
+    """Encode a value as one ``str``: the letter of its type, followed by ``parts``."""
     return pack_bytes(kind, parts).decode("latin-1")
 
 
 def pack_bytes(kind: ValueType, parts: Sequence[bytes]) -> bytes:
-    """Like ``pack``, but return ``bytes``, the form in which a key's record holds the value."""
+    """Like ``pack``, but return ``bytes``, which is the form that the key table stores."""
     if kind.parts == 1:
         return kind.prefix + parts[0]
     if kind.parts == 2:
@@ -86,12 +88,12 @@ def pack_bytes(kind: ValueType, parts: Sequence[bytes]) -> bytes:
 
 
 def unpack(value: str) -> tuple[bytes, ...]:
-    """Split a packed value into its parts, each either inline content or a pointer to blocks."""
+    """Undo ``pack``: return a value's parts, each either content or a pointer to blocks."""
     return unpack_bytes(_TYPES[value[0]], value.encode("latin-1"), 1)
 
 
 def unpack_bytes(kind: ValueType, data: bytes, start: int) -> tuple[bytes, ...]:
-    """Return the parts of a packed value in ``data``. ``start`` is just after its type letter."""
+    """Like ``unpack``, for a value in ``data``. ``start`` is the offset after its type letter."""
     if kind.parts == 1:
         return (data[start:],)
     lengths = _LENGTHS[kind.parts]
