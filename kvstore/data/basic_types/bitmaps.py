@@ -80,9 +80,12 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 # ---- Ranges ------------------------------------------------------------------------------------
 
 
-_CHUNK_BYTES: Final = 64 * 1024  # bounds how long one step holds the GIL
-_FIRST_SEARCH_BYTES: Final = 128  # BITPOS starts small, as it often finds its bit early
-_ELEMENT_BYTES: Final = 256  # this many bytes take as long as reading one element of a collection
+# the most bytes processed at once, so that other threads get the GIL
+_CHUNK_BYTES: Final = 64 * 1024
+_FIRST_SEARCH_BYTES: Final = 128  # BITPOS reads this much first, as it often finds its bit early
+# Scanning this many bytes counts as one element in the read budget, which limits how long a read
+# may hold the store lock.
+_ELEMENT_BYTES: Final = 256
 
 
 def _chunks(
@@ -221,7 +224,7 @@ class _BitfieldOperation(NamedTuple):
     bits: int
     offset: int
     amount: int = 0
-    overflow: bytes = b"WRAP"  # or SAT or FAIL
+    overflow: bytes = b"WRAP"  # the OVERFLOW mode: WRAP, SAT or FAIL
 
     def apply_overflow(self, number: int) -> int | None:
         """Apply the overflow policy to ``number``; None if it overflows under FAIL."""
@@ -295,7 +298,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_BitfieldOperation
 
     BITFIELD_RO: Like BITFIELD, but can only read.
 
-    The value grows even if nothing is written there.
+    The value is extended to cover every SET and INCRBY, even one that OVERFLOW FAIL then skips.
     """
     ends = [(each.offset + each.bits + 7) // 8 for each in operations if each.name != b"GET"]
     value = edit_string(keys, key, max(ends, default=0))

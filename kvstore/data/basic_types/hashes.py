@@ -268,7 +268,7 @@ _NOT_MET: Final = 0
 _DONE: Final = 1
 _DELETED: Final = 2
 
-_EXPIRY_MS_MAX: Final = 2**46 - 1  # as in Redis
+_EXPIRY_MS_MAX: Final = 2**46 - 1  # the latest expiry that Redis allows for a field
 
 
 def _expiring_fields(keys: Keyspace, key: bytes) -> ExpiringFields:

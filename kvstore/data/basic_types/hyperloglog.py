@@ -53,7 +53,9 @@ _SPARSE_VALUE_MAX: Final = 32
 _SPARSE_VALUES: Final = bytes(range(_SPARSE_VALUE_MAX + 1))
 # To add more elements than this, the sparse encoding is rebuilt rather than edited in place.
 _SPARSE_EDITS_MAX: Final = 100
-_MERGE_COST: Final = 500  # one merge takes as long as reading this many elements of a collection
+# Merging one HyperLogLog counts as this many elements in the read budget, which limits how long a
+# read may hold the store lock.
+_MERGE_COST: Final = 500
 _EMPTY: Final = b"HYLL\x01" + bytes(11) + b"\x7f\xff"
 # This bit in the last byte of the cached count means that the count is out of date.
 _CACHE_STALE: Final = 0x80
@@ -90,8 +92,9 @@ _ONE_IN_A_LANE: Final = (1).to_bytes(_LANE_BYTES, "little")
 def _murmur_hash(size: int, words: Iterable[int], ones: int = 1) -> int:
     """Return the MurmurHash64A of ``size`` bytes, which are given as 64-bit words.
 
-    It can hash many elements of equal size at once. Each word is then a big integer with a 128-bit
-    *lane* for each element, and ``ones`` has the value 1 in each lane.
+    One call can also hash many elements of equal size side by side, as SIMD would. Each of
+    ``words`` is then a big integer that holds one word of every element, in *lanes* of 128 bits.
+    ``ones`` has the value 1 in each lane, and the result has each element's hash in its lane.
     """
     mask, number = ones * _MASK, ones * (_SEED ^ size * _FACTOR & _MASK)
     for word in words:
@@ -173,8 +176,9 @@ def _merge_registers_by_max(arrays: Iterable[bytes]) -> bytes:
     numbers = map(int.from_bytes, arrays)
     highest = next(numbers, 0)
     for number in numbers:
-        # Compare all bytes at once. Set the top bit of each byte, and subtract. The top bit
-        # survives exactly in the bytes where ``number`` is at least ``highest``.
+        # Compare all bytes with one subtraction. Registers are below 128, so after setting the top
+        # bit of each byte of ``number``, no byte borrows from its neighbour. The top bit survives
+        # exactly in the bytes where ``number`` is at least ``highest``.
         is_higher = ((number | _TOP_BITS) - highest) & _TOP_BITS
         highest ^= (number ^ highest) & is_higher - (is_higher >> 7)
     return highest.to_bytes(_REGISTERS)
@@ -187,8 +191,8 @@ _ZEROS_MAX: Final = 64  # the longest run of zeros that a one-byte opcode can en
 _VALUES_MAX: Final = 4
 # Matches a two-byte run of zeros (XZERO), or a sequence of one-byte opcodes.
 _OPCODES: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
-# Matches a sequence of one-byte opcodes together with the XZERO after it. That takes half as many
-# matches as ``_OPCODES``.
+# Matches a sequence of one-byte opcodes together with the two-byte run of zeros (XZERO) after it.
+# Searching with this needs half as many matches as with ``_OPCODES``, so it is faster.
 _OPCODE_GROUPS: Final = re.compile(rb"([^\x40-\x7f]{0,128})([\x40-\x7f][\x00-\xff])?")
 # For each one-byte opcode: how many registers it covers, and the values of those registers.
 _SPANS: Final = bytes((byte & 3 if byte & _IS_VALUE else byte & _LOW) + 1 for byte in range(256))
@@ -257,7 +261,7 @@ def _find_opcode(data: bytearray, index: int) -> tuple[int, int, int, int]:
             first, at = end, at + len(short)
             before = at - 1
         if xzero:
-            span = (xzero[0] - 0x40 << 8) + xzero[1] + 1  # ``_xzero_span``, inlined
+            span = (xzero[0] - 0x40 << 8) + xzero[1] + 1  # ``_xzero_span``, without the call
             if index < first + span:
                 return at, first, span, before
             first, before, at = first + span, at, at + 2
@@ -265,7 +269,10 @@ def _find_opcode(data: bytearray, index: int) -> tuple[int, int, int, int]:
 
 
 def _merge_adjacent(data: bytearray, at: int) -> None:
-    """Merge adjacent opcodes with equal values, among the next five."""
+    """Merge neighbouring runs of the same register value into one opcode.
+
+    As in Redis, only about five opcodes from the offset ``at`` on are examined.
+    """
     for _ in range(5):
         if at + 1 >= len(data):
             return
@@ -364,7 +371,7 @@ class HyperLogLog:
         return bytes(self._data)
 
     def fill(self, registers: bytes) -> None:
-        """Set all registers, and keep them in the dense encoding from now on."""
+        """Set all registers, and switch to the dense encoding."""
         self._data[_ENCODING_OFFSET] = _DENSE
         self._data[_HEADER_BYTES:] = _to_dense(registers)
 
@@ -403,7 +410,7 @@ def _estimate(registers: bytes) -> int:
     for value in range(_HASH_BITS, 0, -1):
         total = (total + counts[value]) / 2
     total += _REGISTERS * _sigma(counts[0] / _REGISTERS)
-    if not total:  # no real elements can produce such registers
+    if not total:  # only a forged value has all registers this high
         raise CorruptHyperLogLogError
     return int(_ERTL_FACTOR * _REGISTERS**2 / total + 0.5)
 

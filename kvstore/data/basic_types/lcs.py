@@ -1,7 +1,8 @@
 """LCS: the longest common subsequence of two values.
 
-Source: H. Hyyrö, "Bit-parallel LCS-length computation revisited", 2004. Each row of the usual
-dynamic programming table is one Python integer, so computing a row takes only a few additions.
+The algorithm stores each row of the usual dynamic programming table as the bits of one Python
+integer, so computing a row takes only a few additions. Source: H. Hyyrö, "Bit-parallel LCS-length
+computation revisited", 2004.
 """
 
 from __future__ import annotations
@@ -86,13 +87,14 @@ def lcs(keys: Keyspace, names: Argv, options: LcsOptions) -> Reply:
 
 
 def lcs_rows(one: bytes, another: bytes) -> list[int]:
-    """The bit-parallel LCS table: one row for each prefix of ``one``, from the empty one on.
+    """Return the dynamic programming table for the LCS, with each row as the bits of an integer.
 
-    Bit j is 1 if the LCS is longer with ``another[: j + 1]`` than with ``another[:j]``.
+    Row i is for ``one[:i]``. Its bit j is 1 if including ``another[j]`` makes the LCS longer. So
+    the number of 1 bits in the last row is the length of the LCS.
     """
     all_bits = (1 << len(another)) - 1
     masks = {byte: _match_mask(another, byte) for byte in set(one)}
-    stays = all_bits  # the row's bits, inverted
+    stays = all_bits  # the current row, inverted: a 1 means that the LCS does not grow there
     rows = [0]
     for byte in one:
         matching = stays & masks[byte]
@@ -121,7 +123,8 @@ def backtrack_matches(one: bytes, another: bytes, rows: Sequence[int]) -> Iterat
         elif rows[i] >> (j - 1) & 1:
             i -= 1
         else:
-            # Jump left to the nearest column where the bytes match or the LCS gets longer.
+            # Rather than step back through ``another`` byte by byte, jump to the nearest position
+            # where it matches ``one[i - 1]``, or where this row's LCS length changes.
             grows_at = (rows[i] & (1 << j) - 1).bit_length()
             j = max(grows_at, another.rfind(one[i - 1], grows_at, j) + 1)
 

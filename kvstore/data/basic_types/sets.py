@@ -1,4 +1,4 @@
-"""Set commands. A set is a map without values."""
+"""Set commands. A set is stored as a ``BlockMap`` whose values are empty."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ commands: Final = CommandGroup("set", level=6)
 
 # Redis stores a set of up to this many integers as a sorted intset, and replies in that order.
 _INTSET_ENTRIES_MAX: Final = 512
-# an integer with this many characters always fits into 64 bits
+# An integer of up to this many characters always fits into 64 bits.
 _SHORT_INTEGER_BYTES_MAX: Final = 18
 _INTEGERS: Final = re.compile(rb"(?:(?:-?[1-9][0-9]*|0),)*")
 
@@ -187,7 +187,11 @@ def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
 
 
 def charge_inline_sets(keys: Keyspace, sets: Iterable[BlockMap]) -> None:
-    """Charge the read budget for the small (inline) sets, since many of them add up to a long read."""
+    """Count the members of the small sets toward the limit on how much one read may do.
+
+    Large sets are counted when they are read, but small ones are not. A command on very many small
+    sets could otherwise hold the store lock for too long.
+    """
     keys.blocks.charge_read(sum([len(members) for members in sets if members.is_inline]))
 
 
@@ -241,9 +245,9 @@ def require_memory_to_read(keys: Keyspace, members: BlockMap, copies: int = 2) -
 
 
 def each_that_fits(keys: Keyspace, sets: Iterable[BlockMap], union: Sized) -> Iterator[BlockMap]:
-    """Yield each set, after checking that there is memory to add it to ``union``.
+    """Yield each set, after checking that adding it to ``union`` stays within the memory limit.
 
-    The caller adds each set to ``union`` before it takes the next. Raises OutOfMemoryError.
+    The caller must add each set to ``union`` before it takes the next. Raises OutOfMemoryError.
     """
     union_bytes = 0
     for members in sets:
@@ -254,9 +258,9 @@ def each_that_fits(keys: Keyspace, sets: Iterable[BlockMap], union: Sized) -> It
 
 
 def _store(keys: Keyspace, key: bytes, event: str, parts: Iterable[Iterable[bytes]]) -> Reply:
-    """Replace a key with the set of all members in ``parts``, and return its size.
+    """Replace a key with a new set, and return the set's size.
 
-    No member may occur twice.
+    ``parts`` yields the members in batches. No member may occur twice.
     """
     members = BlockMap(keys.blocks)
     found = split_if_large(keys, chain.from_iterable(parts), len)

@@ -51,7 +51,8 @@ commands: Final = CommandGroup("string")
 # ---- Reading -----------------------------------------------------------------------------------
 
 CONDITIONS: Final = frozenset((b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"))
-NEW_CONDITIONS: Final = CONDITIONS - {b"IFEQ"}  # these need CONDITIONS_LEVEL
+# The conditions that are accepted only once all members support them (CONDITIONS_LEVEL).
+NEW_CONDITIONS: Final = CONDITIONS - {b"IFEQ"}
 _DIGEST_CHARACTERS: Final = 16
 
 
@@ -101,8 +102,9 @@ def get(keys: Keyspace, key: bytes) -> Reply:
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
-    # Look up all keys before the size check can fail. In a logged transaction a lookup deletes an
-    # expired key, so nodes of all versions must do the same lookups.
+    # Look up all keys first, even if the reply then turns out to be too large. When MGET is part of
+    # a transaction in the log, each lookup deletes its key if it has expired. Stopping early would
+    # leave different keys than nodes of other versions do.
     values = keys.get_all(names)
     replies: list[Reply] = [*values]
     size_bytes = 0  # a key that is named twice counts twice
@@ -126,13 +128,14 @@ def strlen(keys: Keyspace, key: bytes) -> Reply:
     return len(find_string(keys, key) or b"")
 
 
-# Hashing or copying this many bytes takes as long as reading one element of a collection.
+# How many hashed bytes, and how many copied bytes, count as one element in the read budget, which
+# limits how long a read may hold the store lock.
 _DIGESTED_BYTES: Final = 16
 _COPIED_BYTES: Final = 512
 
 
-# This read needs a cluster level because a transaction puts its reads into the log too, where older
-# members would not know the command.
+# Although DIGEST only reads, it is refused until all members support it (``level``). Within a
+# transaction it goes into the log, where an older member could not apply it.
 @commands.read("DIGEST key", "8.4.0 fast: RO access", level=CONDITIONS_LEVEL)
 def digest(keys: Keyspace, key: bytes) -> Reply:
     """Returns a hash of a value, for the conditions IFDEQ and IFDNE; or null."""
@@ -185,13 +188,14 @@ def parse_set(argv: Argv) -> SetOptions:
         return _NO_SET_OPTIONS
     if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # the common case: only an expiry
         return _expiry_only_options(argv[3], argv[4])
-    if len(argv) == 6 and argv[3] == b"NX" and argv[4] in EXPIRY_OPTIONS:  # a typical lock
+    # SET NX PX, the usual lock
+    if len(argv) == 6 and argv[3] == b"NX" and argv[4] in EXPIRY_OPTIONS:
         return _lock_options(argv[4], argv[5])
     if len(argv) == 6 and argv[5] == b"NX" and argv[3] in EXPIRY_OPTIONS:
         return _lock_options(argv[3], argv[4])
     flags, values = split_options(argv[3:], _SET_FLAGS, _SET_OPTIONS_WITH_VALUE)
     if values.keys() & CONDITIONS and flags & _EXISTENCE_FLAGS:
-        # As in Redis, NX or XX may follow a comparison, but not precede it.
+        # As in Redis, NX or XX may come after a condition such as IFEQ, but not before it.
         names = [*dropwhile(lambda name: name not in _EXISTENCE_FLAGS, _option_names(argv))]
         if not CONDITIONS.isdisjoint(names):
             raise syntax_error()
@@ -219,9 +223,9 @@ def _set_always_replies_ok(argv: Argv) -> bool:
 
 
 def set_needs_read_permission(argv: Argv) -> bool:
-    """Return whether a SET needs ACL read permission, which only its option GET requires.
+    """Return whether a SET needs ACL read permission, which is so only with the option GET.
 
-    As in Redis and Valkey, a condition such as IFEQ does not require it.
+    As in Redis and Valkey, a condition such as IFEQ does not need it.
     """
     return b"GET" in _option_names(argv)
 
@@ -489,8 +493,9 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     if value is None:
         return 0
     is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
-    # Older members answer IFEQ on a collection with WRONGTYPE. A session stores its replies in the
-    # replicated state, so Redis' error may be used only once all members know it.
+    # For IFEQ on a collection, older members reply WRONGTYPE instead of Redis' error below. Replies
+    # are cached in the replicated state to answer retries, so they must be equal on all nodes. So
+    # Redis' error is used only once all members support it.
     is_like_redis = keys.context.level >= REDIS_8_8_LEVEL
     if condition and not is_string and (is_like_redis or condition.name in NEW_CONDITIONS):
         raise BadRequestError("Key should be of string type if conditions are specified")
@@ -605,7 +610,8 @@ def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
     """
     old_value = find_string(keys, key)
     number = amount
-    # A string in blocks is too long to be a number, so it is parsed as b"", which fails.
+    # A string so long that it is split into blocks can't be a number. Parse b"" in its place, to
+    # raise the usual error.
     if old_value is not None:
         number += parse_int(old_value if type(old_value) is bytes else b"")
     if not INT64_MIN <= number <= INT64_MAX:

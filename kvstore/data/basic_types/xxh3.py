@@ -1,6 +1,7 @@
-"""The hash function XXH3 with 64 bits, the default secret and the seed 0: what DIGEST returns.
+"""The hash function that DIGEST uses: 64-bit XXH3, with the default secret and the seed 0.
 
-Source: the xxHash specification. The tests compare every class of lengths with Redis 8.8.
+It follows the xxHash specification, which has a separate algorithm for each range of input lengths.
+The tests compare each of them with Redis 8.8.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ _SECRET: Final = bytes.fromhex(
     "2b16be587d47a1fc8ff8b8d17ad031ce45cb3a8f95160428afd7fbcabb4b407e"
 )
 
-# Long inputs are read in stripes of eight 64-bit lanes. The accumulators are scrambled after each block.
+# XXH3 reads a long input in 64-byte *stripes*. Each of a stripe's eight 64-bit words (*lanes*) is
+# added to an accumulator. After every 1024 bytes, the accumulators are scrambled.
 _LANES: Final = 8
 _STRIPE_BYTES: Final = 64
 _BLOCK_BYTES: Final = 1024
@@ -80,7 +82,7 @@ def _hash_short(data: bytes) -> int:
 
 
 def _accumulators(data: bytes | LongString) -> list[int]:
-    """Return the eight accumulators after processing all of an input longer than 240 bytes."""
+    """Run XXH3's main loop over an input of more than 240 bytes. Return its eight accumulators."""
     first, second, third = _PRIMES_32
     lanes = [third, *_PRIMES_64[:4], second, _PRIMES_64[4], first]
     last_block = (len(data) - 1) // _BLOCK_BYTES * _BLOCK_BYTES
