@@ -75,13 +75,13 @@ def read_listpack(data: bytes) -> list[bytes]:
     return found
 
 
-# The element sizes at which the backlen needs one more byte. Redis switches one earlier than
-# necessary at all but the first, and these numbers must match it.
+# A listpack element is followed by its own size, the *backlen*. At each of these sizes the backlen
+# gets one byte longer. Redis uses 2**n - 1 rather than 2**n for all but the first, so we must too.
 _LENGTH_STEPS: Final = (1 << 7, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 
 
 def _backlen_bytes(size_bytes: int) -> int:
-    """The size of the backlen that follows an element of this size."""
+    """Return how many bytes the length field after a listpack element of this size takes."""
     return 1 + bisect_right(_LENGTH_STEPS, size_bytes)
 
 
@@ -103,9 +103,10 @@ def write_listpack(elements: Iterable[bytes | int]) -> bytes:
 
 
 def _encode_backlen(size_bytes: int) -> bytes:
-    """Encode a listpack element's backlen, which is read from its last byte to its first.
+    """Encode an element's size for the field after it, which lets Redis walk a listpack backwards.
 
-    Each byte has seven bits of the size. Its top bit is set if there is another byte to read.
+    The field is read from its last byte to its first. Each byte has seven bits of the size, and its
+    top bit is set if there is another byte to read.
     """
     first, *others = reversed(range(0, 7 * _backlen_bytes(size_bytes), 7))
     return bytes([size_bytes >> first, *(size_bytes >> at & 0x7F | 0x80 for at in others)])

@@ -11,9 +11,10 @@ from typing import Final
 _GENERATOR: Final = 1 << 64 | 0xAD93D23594C935A9
 _REVERSED_BYTES: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 
-# The sparse polynomial x**6953 + x**3171 + ... + 1 is a multiple of the generator; it was found by
-# a search. So replacing x**6953 with the other terms shortens a number without changing its
-# remainder. The same holds for the square of that polynomial, whose exponents are doubled.
+# These are the exponents of x**6953 + x**3171 + ... + 1. That polynomial was found by a search: it
+# has few terms, and is a multiple of the CRC's generator. So x**6953 can be replaced with the sum
+# of the other terms, which shortens a number without changing its CRC. The same works with all
+# exponents doubled (the polynomial's square), which removes twice as many bits per step.
 _TOP_EXPONENT: Final = 6953
 _OTHER_EXPONENTS: Final = (3171, 2341, 1203, 716, 497, 329, 0)
 _SQUARES: Final = 6
@@ -35,7 +36,7 @@ def crc64(data: bytes, before: int = 0) -> int:
 
 
 def _fold(number: int, squares: int) -> int:
-    """Shorten a number to ``_TOP_EXPONENT << squares`` bits, keeping its CRC remainder."""
+    """Return a number with the same CRC, but at most ``_TOP_EXPONENT << squares`` bits."""
     top = _TOP_EXPONENT << squares
     while high := number >> top:
         number ^= high << top

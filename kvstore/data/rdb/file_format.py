@@ -33,12 +33,14 @@ VALKEY_MAGIC: Final = b"VALKEY"
 HEADER_BYTES: Final = 9
 CHECKSUM_BYTES: Final = 8
 
-# A byte below FIRST_OPCODE is not an opcode, but the type of a value.
+# Each item of an RDB file begins with one byte. From this number on, that byte is an opcode. A
+# lower byte is the type of a key's value.
 FIRST_OPCODE: Final = 200
 TEMPLATE, SLOT, FUNCTIONS, MODULE, IDLE, FREQUENCY = 242, 244, 245, 247, 248, 249
 AUX, RESIZE_DB, EXPIRES_MS, EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
-SLOT_IMPORT: Final = KEY_METADATA  # Valkey uses the same opcode for another purpose
-FIELD_EXPIRY: Final = b"kvstore-field-expiry"  # the name of the auxiliary field
+SLOT_IMPORT: Final = KEY_METADATA  # in Valkey's files, this opcode describes a slot import instead
+# The name of the RDB auxiliary field in which this store saves the expiries of a hash's fields.
+FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 
 def has_rdb_magic(data: bytes) -> bool:
@@ -47,9 +49,9 @@ def has_rdb_magic(data: bytes) -> bool:
 
 
 def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
-    """Encode the auxiliary field that holds a hash's field expiries.
+    """Encode the expiries of a hash's fields as an RDB auxiliary field.
 
-    The hash must be the next key in the file.
+    The caller must write the hash itself as the next key in the file.
     """
     ends = (
         write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
@@ -59,14 +61,15 @@ def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
 
 
 def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbValue:
-    """Return the hash with the field expiries from the auxiliary field that preceded it.
+    """Return the hash ``fields`` with its field expiries added. Raises ValueError.
 
-    ``reader`` reads the value of that auxiliary field. If it names another key, the hash is
-    returned unchanged. Raises ValueError.
+    ``reader`` reads the RDB auxiliary field before the hash, which ``field_expiry_record`` wrote.
+    If that field is for another key, the hash is returned unchanged.
     """
     ends_ms = {}
     try:
-        # The expiries are for another key if a tool has removed their hash from the file.
+        # A tool that edits RDB files may have removed a hash, but left its expiries. They then
+        # precede an unrelated key, and are ignored.
         if reader.read_string() != key:
             return fields
         while not reader.is_at_end:

@@ -55,7 +55,7 @@ class UnknownTypeError(RdbError):
 
 # ---- Values --------------------------------------------------------------------------------------
 
-# A string is ``bytes``.
+# A string value needs no class of its own: it is plain ``bytes``.
 
 
 class ListValue(list[bytes]):
@@ -120,8 +120,8 @@ RdbValue = (
 def canonical_form(content: RdbValue) -> RdbValue:
     """Normalize a value, so that two dumps of the same content compare equal.
 
-    Unordered elements are sorted. A hash of the expiring type that has no expiring field becomes an
-    ordinary hash, because Redis keeps that type after the last expiry is removed.
+    Unordered elements are sorted. An ``ExpiringHashValue`` without any expiry becomes a
+    ``HashValue``: Redis still dumps a hash with the expiring type after its last expiry is removed.
     """
     if isinstance(content, ExpiringHashValue) and not any(end for _, _, end in content):
         content = HashValue((field, value) for field, value, _ in content)
@@ -142,14 +142,15 @@ def strip_field_expiries(content: RdbValue) -> RdbValue:
 # The first two bits of a length tell its encoding: 6 bits, 14 bits, 32 or 64 bits in the next
 # bytes, or "special", which marks an integer or a compressed string instead of a length.
 _LENGTH_14, _LENGTH_32, _LENGTH_64, _SPECIAL = 0x40, 0x80, 0x81, 0xC0
-# The sizes of the special encodings 0, 1 and 2, which are integers.
+# RDB can store a numeric string as an integer. These are the sizes in bytes of its three forms.
 _INTEGER_BYTES: Final = (1, 2, 4)
 _COMPRESSED: Final = 3
 _SCORE_BYTES: Final = 8
 _ID_BYTES: Final = 16
 _HALF: Final = 2**64 - 1  # masks one half of a stream id
 _UNKNOWN: Final = 2**64 - 1  # a group's entries-read if it is not known
-_COUNT_MAX: Final = 2**63  # a counter up to this value can't overflow 64 bits in practice
+# the highest counter accepted, which leaves room to increment it in 64 bits
+_COUNT_MAX: Final = 2**63
 NO_PRODUCER_IDS: Final = (
     "Streams come without the ids that producers gave their entries: XADD knows no IDMP here."
 )
@@ -164,11 +165,11 @@ class RdbReader:
         self.decompress_budget = decompress_budget  # in bytes
         self.templates: dict[int, list[bytes]] = {}  # field names shared by hashes, by template id
         self.dropped: set[str] = set()  # warnings about data that this store drops
-        # If False, the elements of lists and streams are validated but not kept. That saves memory,
-        # because those types expand most when they are decompressed.
+        # Set this to False to validate a value without keeping all of it. The elements of lists and
+        # streams, which expand most when they are decompressed, are then discarded to save memory.
         self.keeps_elements = True
-        # Called with the number of elements and bytes unpacked so far. It may raise to stop
-        # reading.
+        # Called during decoding with the number of elements, and of decompressed bytes, so far. It
+        # may raise an exception to abort, for example at the memory limit.
         self.on_unpacked: Callable[[int, int], None] = lambda count, size_bytes: None
         self._unpacked_count = self._unpacked_bytes = 0
 
@@ -217,11 +218,11 @@ class RdbReader:
         return lzf_decompress(self.take(compressed_bytes), size_bytes)
 
     def read_packed(self, parse: Callable[[bytes], list[bytes]]) -> list[bytes]:
-        """Read a string that holds elements, such as a listpack."""
+        """Read a string that contains a listpack or ziplist, and return its elements."""
         return self.unpack(parse, self.read_string())
 
     def unpack(self, parse: Callable[[bytes], list[bytes]], packed: bytes) -> list[bytes]:
-        """Parse the elements out of ``packed``, such as a listpack, and report their number."""
+        """Parse a listpack or ziplist, and report the element count to ``on_unpacked``."""
         elements = parse(packed)
         self._count_unpacked(len(elements), 0)
         return elements
@@ -232,9 +233,9 @@ class RdbReader:
         self.on_unpacked(self._unpacked_count, self._unpacked_bytes)
 
     def read_strings(self, count: int, tail_bytes: int = 0) -> list[bytes]:
-        """Read ``count`` strings, each with the ``tail_bytes`` bytes that follow it.
+        """Read ``count`` strings, each with the ``tail_bytes`` after it, such as a score.
 
-        Most strings are short, and those are read inline to save a call.
+        For speed, short strings are decoded here without calling ``read_string``.
         """
         data, at = self.data, self.at
         found = []
@@ -327,7 +328,8 @@ def skip_module(reader: RdbReader) -> None:
             reader.read_length()
 
 
-# Precedes the type if modules of Redis 8.6 or later attach metadata to the key.
+# Redis 8.6 and later write this byte before a value's type if modules have attached metadata to the
+# key.
 KEY_METADATA: Final = 243
 
 
@@ -349,7 +351,8 @@ def _reject_module_value(reader: RdbReader) -> RdbValue:
     raise UnsupportedTypeError(bytes(name).decode())
 
 
-# The tags that mark an element of Redis' array type as a string or as a number.
+# In the RDB encoding of Redis' array type, each element has a tag. These tags mean that a string
+# follows, or that an 8-byte number does.
 _STRINGS, _NUMBERS = (0, 3), (1, 2)
 
 
@@ -430,7 +433,8 @@ def _read_expiring_hash_listpack(reader: RdbReader) -> ExpiringHashValue:
     return _make_expiring_hash(zip(items[::3], items[1::3], map(int, items[2::3]), strict=True))
 
 
-# How a hash with an inline template stores its field names: in a listpack, or as single strings.
+# Newer Redis versions can store a hash's field names (its *template*) apart from its values. These
+# codes say whether the names follow in one listpack, or as separate strings.
 _PACKED_NAMES, _SINGLE_NAMES = 0, 1
 
 
@@ -450,15 +454,16 @@ def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> Hash
 def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     names = _read_inline_template(reader)
     if is_packed:
-        _, *values = reader.read_packed(read_listpack)  # skip Redis' id of the template
+        _, *values = reader.read_packed(read_listpack)  # the first is the template's id
         return _hash_from_template(names, values)
     return _hash_from_template(names, reader.read_strings(len(names)))
 
 
 def _read_shared_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
-    """Read a hash whose field names are in a shared template from ``RdbReader.templates``.
+    """Read a hash that stores only its values, and the id of its list of field names.
 
-    Only RDB files have such hashes, and DUMP payloads do not.
+    Those lists, the *templates*, are shared by many hashes, and must already be in
+    ``RdbReader.templates``. Only RDB files have such hashes, and DUMP payloads do not.
     """
     if is_packed:
         number, *values = reader.read_packed(read_listpack)
@@ -523,8 +528,8 @@ def _read_quicklist_v2(reader: RdbReader) -> ListValue:
 
 # ---- Streams -------------------------------------------------------------------------------------
 
-# The flags of a stream entry. _SAME_FIELDS means that it has the same field names as the first
-# entry of its listpack, and does not repeat them.
+# The flags of a stream entry. _SAME_FIELDS means that the entry omits its field names, because they
+# equal those at the start of its listpack.
 _DELETED, _SAME_FIELDS = 1, 2
 
 
@@ -561,16 +566,16 @@ def _read_stream(reader: RdbReader, version: int) -> StreamValue:
 
 def _skip_idempotent_producers(reader: RdbReader) -> None:
     """Skip the state with which Redis 8.6 detects repeated XADDs (IDMP)."""
-    reader.read_length()  # how long producers' ids are remembered
-    reader.read_length()  # how many ids are remembered
+    reader.read_length()  # skip for how long Redis remembers the ids that producers send
+    reader.read_length()  # skip how many of those ids it remembers
     producers_count = reader.read_length()
     for _ in range(producers_count):
         reader.read_string()
         for _ in range(reader.read_length()):
             reader.read_string()
             reader.read_stream_id()
-    reader.read_length()  # how many ids were ever added
-    reader.read_length()  # how many duplicates were detected
+    reader.read_length()  # skip the count of producers' ids that were ever added
+    reader.read_length()  # skip the count of duplicate XADDs that were detected
     if producers_count:
         reader.dropped.add(NO_PRODUCER_IDS)
 
@@ -626,8 +631,8 @@ def _check_counter_overflow(number: int) -> int:
 # XNACK leaves pending entries without an owner. They get this consumer name, which is also what
 # Redis' XPENDING shows for them.
 NO_CONSUMER: Final = b""
-# XNACK FATAL sets the delivery count to the 64-bit maximum. Counts are capped at this lower value
-# when read, so that further deliveries can't overflow them.
+# The highest delivery count that is imported for a pending entry. XNACK FATAL sets the count to the
+# maximum of a signed 64-bit integer, which further deliveries could overflow.
 _DELIVERIES_MAX: Final = 2**62
 
 
