@@ -1,6 +1,6 @@
-"""The consumer groups of a stream, stored in one ``BlockMap``.
+"""The consumer groups of a stream, stored in one sorted map (a ``BlockMap``).
 
-Here a *row* is an element of that map. Its name begins with a letter for its kind:
+An element of that map is called a *row* here. Its name begins with a letter for its kind:
 
     name                        value
     g, group name               group number, last delivered id, entries read
@@ -12,16 +12,17 @@ Here a *row* is an element of that map. Its name begins with a letter for its ki
 
 The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A
 group gets the index with its first CLAIM or XNACK, so other groups do not pay for it. From then on
-each delivery gets a sequence number, which is added to its ``p`` row, and the ``g`` row stores the
-latest one. An entry that XNACK has released belongs to NO_CONSUMER, and has the delivery time 0.
+its deliveries are numbered, to order those within one millisecond. That sequence number is added to
+the entry's ``p`` row, and the ``g`` row stores the latest one. An entry that XNACK has released
+belongs to NO_CONSUMER, and has the delivery time 0.
 
-Rows refer to groups and consumers by number rather than by name, because there may be a million
-pending entries. All counts follow from ranks in the map, so no counters are stored.
-``kvstore/data/stream/group_commands.py`` has the commands.
+Rows refer to groups and consumers by number rather than by name, which saves memory when there are
+a million pending entries. No counters are stored, because the map can quickly count the rows in a
+range. ``kvstore/data/stream/group_commands.py`` has the commands.
 
-Commands use Unix time, as Redis does. The rows store cluster time, so that setting the system clock
-does not change idle times. Below cluster level 7 they store Unix time instead, and such a row keeps
-it until its time is next updated. The size of the stored number tells which kind it is.
+Commands use Unix time, as Redis does. But the rows store *cluster time*, which does not jump when a
+system clock is set, so idle times stay correct. Rows that were last written before the cluster
+reached level 7 hold Unix time instead. _CLUSTER_TIME_BASE tells the two apart.
 """
 
 from __future__ import annotations
@@ -44,10 +45,11 @@ _PENDING_ROW: Final = b"p"
 _OWNED_ROW: Final = b"o"
 _IDLE_ROW: Final = b"t"
 
-NO_CONSUMER: Final = 0  # the numbers of consumers begin at 1
+# The owner of the pending entries that XNACK has released. Real consumers are numbered from 1.
+NO_CONSUMER: Final = 0
 
-# A cluster time is stored with this offset added. That distinguishes it from a stored Unix time,
-# which RESTORE can set to any 64-bit number.
+# Delivery and seen times are stored on the cluster's own clock, with this offset added. Older data
+# holds Unix times instead, which may be any 64-bit number. The offset tells the two apart.
 _CLUSTER_TIME_BASE: Final = 2**65
 _TIME_MAX: Final = 2**64 - 1
 
@@ -57,7 +59,7 @@ class Consumer(NamedTuple):
 
     name: bytes
     number: int
-    seen_ms: int  # Unix time
+    seen_ms: int  # when the consumer was last seen, in Unix time
 
 
 class PendingEntry(NamedTuple):
@@ -78,9 +80,11 @@ class ConsumerGroup:
     name: bytes
     number: int
     last_id: int  # the id of the last delivered entry
-    # Redis' entries-read: how many entries were ever added up to ``last_id``. None if unknown.
+    # The entries-read of XINFO GROUPS: how many entries, including deleted ones, were ever added
+    # with ids up to ``last_id``. None if unknown.
     read_count: int | None
-    # The sequence number of the last delivery, or None if the group has no idle index.
+    # A counter of deliveries, which orders pending entries that have the same delivery time. None
+    # until XREADGROUP CLAIM or XNACK makes the group index its entries by that time.
     sequence: int | None = None
 
     def save(self) -> None:
@@ -127,7 +131,10 @@ class ConsumerGroup:
         return self.rows.get(_NUMBER_ROW + pack_int(consumer)) or b""
 
     def touch_consumer(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
-        """Set a consumer's seen time, creating it if needed. Returns (its number, whether it is new)."""
+        """Record when a consumer was last seen, and create the consumer if needed.
+
+        Return its number, and whether it is new.
+        """
         row = self._consumer_row_key(name)
         known = self.rows.get(row)
         if known is None:
@@ -140,8 +147,9 @@ class ConsumerGroup:
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; returns their count."""
         count = self.pending_count_of(consumer.number)
-        # Deleting whole ranges is faster, but leaves a different block layout than older versions
-        # do. So it is used only from the cluster level on at which all members do it.
+        # The other branches are faster, but leave the remaining data split into blocks differently
+        # than older versions do. Nodes compare the hashes of their blocks, so those branches are
+        # used only once all members have them.
         if self.context.level < STREAM_CLAIMS_LEVEL:
             self.acknowledge([pending.id for pending in self.pending_of(consumer.number)])
         elif count == self.pending_count:
@@ -223,10 +231,10 @@ class ConsumerGroup:
         return PendingEntry(number, consumer, self._unix_ms(time), deliveries)
 
     def deliver(self, delivered: Sequence[PendingEntry], former: Sequence[PendingEntry]) -> None:
-        """Store the entries in ``delivered`` as pending.
+        """Store the entries in ``delivered`` as pending, each for its consumer.
 
-        ``former`` has the previous state of those that were already pending, so that they can be
-        removed from their previous consumers.
+        Some may have been pending already. ``former`` has their previous state, so that they can be
+        removed from the pending lists of their previous consumers.
         """
         if former:
             owners = {pending.id: pending.consumer for pending in delivered}
@@ -294,7 +302,7 @@ class ConsumerGroup:
     # ---- The idle index ------------------------------------------------------------------------
 
     def build_idle_index(self) -> bool:
-        """Build the index of pending entries by delivery time. Return False if it already exists."""
+        """Start indexing the pending entries by delivery time. Return False if they already are."""
         if self.sequence is not None:
             return False
         self.sequence = 0
@@ -302,20 +310,27 @@ class ConsumerGroup:
         return True
 
     def by_idle_time(self) -> Iterator[tuple[int, int]]:
-        """Yield (id, delivery time) for each entry in the idle index, the longest idle first."""
+        """Yield (id, delivery time) of the pending entries, the longest idle first.
+
+        ``build_idle_index`` must have been called.
+        """
         for row, name in self.rows.pairs(*_row_range(_IDLE_ROW, self.number)):
             _, time, _ = unpack_ints(row[len(_IDLE_ROW) :])
             yield unpack_id(name), self._unix_ms(time)
 
     def remove_from_idle_index(self, entry_ids: Iterable[int]) -> None:
-        """Take pending entries out of the idle index, because they were deleted from the stream."""
+        """Stop offering these pending entries to XREADGROUP CLAIM, because they were deleted."""
         self._unindex(self.rows.get_all(map(self._pending_row_key, entry_ids)).values())
 
     def _unindex(self, values: Iterable[bytes]) -> None:
         self.rows.remove_all([*map(self._idle_index_row_key, values)])
 
     def _idle_index_row_key(self, value: bytes) -> bytes:
-        """Return the name of a pending entry's row in the idle index, given its ``p`` row's value."""
+        """Return a pending entry's key in the index by delivery time.
+
+        ``value`` is the entry's encoded consumer, delivery time, delivery count and sequence
+        number.
+        """
         _, time, _, *sequence = unpack_ints(value)
         return _IDLE_ROW + b"".join(map(pack_int, (self.number, time, *sequence)))
 
@@ -370,7 +385,8 @@ def _decode_group(stream: Stream, name: bytes, value: bytes) -> ConsumerGroup:
     return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, sequence)
 
 
-@lru_cache(maxsize=100)  # the row rarely changes except by a delivery
+# Cached, because many commands, such as XACK, read a group without changing it.
+@lru_cache(maxsize=100)
 def _decode_group_row(value: bytes) -> tuple[int, int, int | None, int | None]:
     number, time, sequence, count, *index = unpack_ints(value)
     last_id = first_id_at(time) | sequence
@@ -378,7 +394,7 @@ def _decode_group_row(value: bytes) -> tuple[int, int, int | None, int | None]:
 
 
 def _allocate_group_or_consumer_id(rows: BlockMap, name: bytes) -> int:
-    """Allocate the next group or consumer number for ``name``."""
+    """Give a new group or consumer the next free number, record its name, and return the number."""
     end = rows.rank(_row_kind_upper_bound(_NUMBER_ROW))
     ((last, _),) = rows.slice(end - 1, end) or [(b"", b"")]
     number = 1 + (unpack_ints(last[len(_NUMBER_ROW) :])[0] if last.startswith(_NUMBER_ROW) else 0)
@@ -390,7 +406,7 @@ def _allocate_group_or_consumer_id(rows: BlockMap, name: bytes) -> int:
 
 
 class EntriesReadEstimator:
-    """Computes a group's entries-read and lag, in the cases in which Redis can.
+    """Computes the entries-read and lag of XINFO GROUPS, in the cases in which Redis can too.
 
     XDEL leaves gaps in a stream, and only the highest deleted id is remembered. So the counts are
     unknown if a gap may lie in the range to be counted.
@@ -404,7 +420,7 @@ class EntriesReadEstimator:
         self._gap_id = stream.last_deleted_id if has_gap else 0
 
     def _entries_up_to(self, number: int) -> int | None:
-        """Return how many entries were ever added up to the id ``number``, or None if unknown."""
+        """Return how many entries were ever added with ids up to ``number``; None if unknown."""
         if not self._added:
             return 0
         last_id = self._stream.last_id
@@ -421,12 +437,12 @@ class EntriesReadEstimator:
         return 0 < self._gap_id >= group.last_id
 
     def advance(self, group: ConsumerGroup, number: int) -> None:
-        """Advance the group's last id and entries-read past its next entry, with the id ``number``."""
+        """Update a group's last id and entries-read, as it reads the entry ``number``."""
         if self._stream.context.level >= REDIS_8_8_LEVEL:
             may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
         else:
-            # Older members count like Redis 7.0, which overlooks entries that were trimmed or
-            # deleted before this one.
+            # Until all members are upgraded, count as Redis 7.0 does. It simply adds 1, even if
+            # entries that the group never read were trimmed or deleted just before this one.
             may_skip = number <= self._gap_id
         if group.read_count is not None and not may_skip:
             group.read_count += 1
@@ -435,7 +451,7 @@ class EntriesReadEstimator:
         group.last_id = number
 
     def lag(self, group: ConsumerGroup) -> int | None:
-        """How many entries the group has yet to read; None: unknown."""
+        """Return how many entries the group has yet to read, or None if that is unknown."""
         if self._first_id is None or (self._is_behind_all(group) and not self._gap_id):
             return len(self._stream.entries)
         count = group.read_count
@@ -448,12 +464,15 @@ class EntriesReadEstimator:
 
 
 def _row_kind_upper_bound(kind: bytes) -> bytes:
-    """Return a name that sorts just after all rows that begin with the letter ``kind``."""
+    """Return an exclusive upper bound for all names that begin with the letter ``kind``."""
     return bytes((kind[0] + 1,))
 
 
 def _row_range(kind: bytes, number: int) -> tuple[bytes, bytes]:
-    """Return the half-open range of names of one group's or consumer's rows of this kind."""
+    """Return the [start, stop) range of the names that begin with ``kind`` and then ``number``.
+
+    For example, that range holds all pending entries of one group.
+    """
     return kind + pack_int(number), kind + pack_int(number + 1)
 
 

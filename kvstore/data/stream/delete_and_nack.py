@@ -1,4 +1,4 @@
-"""XDELEX, XACKDEL and XNACK: delete stream entries, respecting groups, or release them."""
+"""XDELEX and XACKDEL, which delete stream entries, and XNACK, which releases pending entries."""
 
 from __future__ import annotations
 
@@ -120,9 +120,10 @@ def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Rep
 def _delete_entries(
     stream: Stream, policy: bytes, entry_ids: Sequence[int], *, is_changed: bool
 ) -> tuple[set[int], list[int]]:
-    """Delete entries under a policy. Return the ids that ACKED kept, and the ids deleted.
+    """Delete entries under the policy KEEPREF, DELREF or ACKED, and save the stream if it changed.
 
-    The stream is saved if this changes it, or if the caller already has (``is_changed``).
+    Return (the ids that ACKED kept because a group still needs them, the ids that were deleted).
+    Pass ``is_changed`` if the caller has changed the stream too, so that it is saved in any case.
     """
     kept = GroupReferences(stream).referenced_among(entry_ids) if policy == b"ACKED" else set()
     if policy == b"DELREF" and GroupReferences(stream).remove(entry_ids):
@@ -136,10 +137,10 @@ def _delete_entries(
 def _deletion_reply_codes(
     entry_ids: Sequence[int], first: dict[int, int], kept: Collection[int] = ()
 ) -> Reply:
-    """Return the reply code for each id of XDELEX or XACKDEL.
+    """Return the reply of XDELEX or XACKDEL, which has a code for each requested id.
 
-    An id in ``kept`` is still referenced. Any other id gets its code from ``first`` at its first
-    occurrence, and otherwise counts as missing.
+    The ids in ``kept`` get the code _REFERENCED, and those in ``first`` get their code from there.
+    All others get _MISSING, and so does an id from ``first`` that is requested a second time.
     """
     return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in entry_ids]
 

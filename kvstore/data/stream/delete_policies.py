@@ -1,8 +1,11 @@
 """The policies for deleting stream entries that consumer groups still refer to.
 
-A group refers to an entry if the entry is pending in that group, or if the group has not read it
-yet. The policies are those of Redis. KEEPREF deletes the entry and leaves it pending. DELREF also
-removes it from all groups. ACKED deletes it only if no group refers to it.
+A group *refers* to an entry if the entry is pending in that group, or if the group has not read it
+yet. The policies are those of Redis:
+
+- KEEPREF deletes the entry, but leaves its id in the groups' pending lists.
+- DELREF deletes the entry, and removes its id from the pending lists too.
+- ACKED deletes the entry only if no group refers to it.
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ class GroupReferences:
         self._read_id = min((group.last_id for group in self._groups), default=ID_MAX)
 
     def referenced_among(self, entry_ids: Sequence[int]) -> set[int]:
-        """The ids among these that some group refers to."""
+        """Return those of the ids that some group has not read or not acknowledged yet."""
         pending = {each.id for group in self._groups for each in group.find_all_pending(entry_ids)}
         return pending.union(entry_id for entry_id in entry_ids if entry_id > self._read_id)
 
     def acknowledged(self, last_id: int, limit: int | None) -> Iterator[int]:
-        """The ids of the entries up to ``last_id`` to which no group refers, the oldest first.
+        """Yield the ids up to ``last_id`` that all groups have read and acknowledged, oldest first.
 
         Only the first ``limit`` entries of the stream are examined.
         """

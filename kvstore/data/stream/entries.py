@@ -1,10 +1,13 @@
-"""The entries of a stream, in blocks.
-
-    FF id FE layout FE value FE value ...           one entry; a block is sorted by id
+"""The entries of a stream, stored in blocks in the order of their ids.
 
 Most entries of a stream have the same field names. So a stream stores a few lists of field names,
-called *layouts*, and an entry stores only the number of its layout and its values. If there is no
-room for another layout, the entry's layout is empty, and it stores alternating names and values.
+called *layouts*, and an entry stores only the number of its layout and its values. FF and FE are
+delimiter bytes:
+
+    FF id FE layout number FE value FE value ...
+
+The number of layouts is limited. An entry that gets none has an empty layout number, and stores
+alternating names and values.
 """
 
 from __future__ import annotations
@@ -34,11 +37,11 @@ class StreamEntries(BlockMap):
 
     def __init__(self, blocks: Blocks, part: bytes = b"", layouts: bytes = b"") -> None:
         super().__init__(blocks, part)
-        # The lists of field names that entries share. The caller stores them in the stream's
-        # header.
+        # The encoded lists of field names, which entries refer to instead of repeating the names.
+        # ``append`` may change this, and the caller must save it in the stream's header.
         self.layouts = layouts
-        # A cache of the last entry's id; 0 if it is not known. It is invalid if there are no
-        # entries.
+        # A cache of the last entry's id, or 0 if it is not cached. Trimming does not reset it, so
+        # it must be ignored while the stream is empty.
         self._last_id = 0
 
     def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
@@ -55,7 +58,7 @@ class StreamEntries(BlockMap):
         self._last_id = entry_id
 
     def _last_block(self) -> tuple[int, bytes]:
-        """The index and the bytes of the last block."""
+        """Return (index, content) of the last block. A small stream counts as a single block."""
         directory = self._directory
         if directory is None:
             return 0, self.part
@@ -82,11 +85,11 @@ class StreamEntries(BlockMap):
     ) -> Iterator[StreamEntry]:
         """Yield the entries with ids in [first, last]. Do not change the stream while iterating.
 
-        If ``count`` is positive, stop after that many. That is cheaper than abandoning the
-        generator, because closing one costs as much as reading two entries.
+        If ``count`` is positive, stop after that many. Passing it is faster than leaving the loop
+        early, because closing an unfinished generator costs as much as reading two entries.
         """
-        # Each element begins with its id, and no packed id is a prefix of another. So the elements
-        # can be bisected without being parsed.
+        # An encoded entry begins with its id, in a form that sorts like the ids. So the entries of
+        # a block can be bisected as raw bytes, without being parsed.
         start = escape(pack_id(first))
         stop = ELEMENT_MARK if last == ID_MAX else escape(pack_id(last)) + ELEMENT_MARK
         first_at, last_at = self._block_index(start), self._block_index(stop)
@@ -94,7 +97,8 @@ class StreamEntries(BlockMap):
         layouts = _decode_layouts(self.layouts)
         for at in reversed(indexes) if latest_first else indexes:
             block = self._block(at)
-            # An oversized block holds an entry that may have very many fields, so charge for those.
+            # A block exceeds the normal size only if it holds one large entry, which may have very
+            # many fields. Count those fields toward the limit on how much one read may do.
             if len(block) > BLOCK_BYTES_MAX:
                 self._blocks.charge_read(block.count(VALUE_MARK) // 2)
             elements = block.split(ELEMENT_MARK)
@@ -133,7 +137,7 @@ class StreamEntries(BlockMap):
 
     @property
     def has_large_entries(self) -> bool:
-        """Whether the first block is oversized, which means that the first entry fills it alone."""
+        """Whether the oldest entry is larger than a normal block, and so has a block to itself."""
         directory = self._directory
         return directory is not None and len(self._blocks.read(directory, 0)) > BLOCK_BYTES_MAX
 
@@ -143,7 +147,10 @@ class StreamEntries(BlockMap):
 
 @lru_cache(maxsize=100)
 def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
-    """Decode each layout into a template for an entry: [name, b"", name, b"", ...]."""
+    """Decode a stream's shared lists of field names.
+
+    Each becomes a template with gaps for an entry's values: [name, b"", name, b"", ...].
+    """
     return [
         [text for name in layout.split(VALUE_MARK) for text in (unescape(name), b"")]
         for layout in layouts.split(ELEMENT_MARK)[1:]
@@ -151,10 +158,10 @@ def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
 
 
 def _intern_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """Find or add the layout (a shared list of field names) for these names.
+    """Look up these field names among the stream's shared lists of names, and add them if new.
 
-    Return its number as one byte, and the updated ``layouts``. The number is b"" if there is no
-    room for a new layout.
+    Return (the list's number as one byte, the updated ``layouts``). The number is b"" if the names
+    are new and ``layouts`` is full.
     """
     if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
         return b"", layouts

@@ -247,7 +247,10 @@ def parse_xreadgroup(argv: Argv) -> XreadOptions:
 
 
 def _parse_xreadgroup_start_id(text: bytes) -> int:
-    """Return the id after which XREADGROUP rereads pending entries; ID_MAX for the id ``>``."""
+    """Parse an id of XREADGROUP. Return ID_MAX for ``>``, which asks for new entries.
+
+    Any other id asks for the consumer's pending entries after that id.
+    """
     if text == b"$":
         raise BadRequestError(
             "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of "
@@ -324,7 +327,8 @@ def _read_with_claim(
             entries[number] = entry
         else:
             deleted.append(number)
-    # Entries that were deleted from the stream can't be claimed. As in Redis, they stay pending.
+    # Pending entries that were deleted from the stream can't be claimed, so let later searches for
+    # idle entries skip them. As in Redis, they stay in the pending list.
     group.remove_from_idle_index(deleted)
     pending = {each.id: each for each in group.find_all_pending(entries)}
     former = [pending[number] for number in entries]
@@ -452,7 +456,8 @@ def _pending_summary(group: ConsumerGroup) -> list[Reply]:
 
 # ---- Claiming ----------------------------------------------------------------------------------
 
-# XAUTOCLAIM's default COUNT. It examines at most COUNT times the factor below of pending entries.
+# XAUTOCLAIM's default COUNT, and how many pending entries it may examine for each that COUNT asks
+# for.
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
 _AUTOCLAIM_ATTEMPTS_FACTOR: Final = 10
 _COUNT_MAX: Final = INT64_MAX // 16

@@ -70,7 +70,7 @@ def _invalid_id() -> BadRequestError:
 
 
 def parse_range(start: bytes, end: bytes) -> tuple[int, int]:
-    """Return the inclusive bounds of a range whose ends are given like ``-`` or ``(5-0``."""
+    """Parse the two ends of an id range, such as ``-`` or ``(5-0``, into inclusive bounds."""
     return parse_start(start), _parse_end(end)
 
 

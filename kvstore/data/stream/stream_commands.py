@@ -38,7 +38,8 @@ commands: Final = CommandGroup("stream", level=6)
 # Without LIMIT, an approximate trim removes at most this many entries, as in Redis.
 _TRIMMED_MAX: Final = 100 * NODE_ENTRIES
 
-# Parsed XREAD and XREADGROUP requests are cached. These limits keep each cache under 1 MiB.
+# Limits for the caches of parsed XREAD and XREADGROUP requests: how many requests each holds, and
+# the largest request that is cached. They keep each cache under 1 MiB.
 _CACHED_REQUESTS_MAX: Final = 256
 _CACHED_ARGS_MAX: Final = 20
 _CACHED_BYTES_MAX: Final = 500
@@ -69,14 +70,17 @@ class TrimOptions:
 
     @property
     def max_entries_to_examine(self) -> int | None:
-        """The most entries that one command may examine, and so remove. None means no limit."""
+        """The most entries that one trim may examine, and so the most that it can remove.
+
+        None means no limit. Only an approximate trim (``~``) has one.
+        """
         if not self.is_approximate:
             return None
         return _TRIMMED_MAX if self.limit is None else self.limit or None
 
     @property
     def level(self) -> int:
-        """The cluster level from which all members support these options."""
+        """The cluster level (feature version) that is required before these options may be used."""
         return BLOCKS_LEVEL if self.policy is None else STREAM_CLAIMS_LEVEL
 
 
@@ -95,7 +99,7 @@ _MAXLEN: Final = frozenset((b"MAXLEN", b"maxlen"))
 
 @lru_cache(maxsize=64)  # applications use few distinct lengths
 def _approximate_maxlen_options(threshold: bytes) -> XaddOptions:
-    """Return the options for ``MAXLEN ~ threshold``. Raises BadRequestError.
+    """Return the parsed options of an XADD with ``MAXLEN ~ threshold``. Raises BadRequestError.
 
     The result is cached and shared, so callers must not change it.
     """
@@ -264,9 +268,10 @@ def _trim_with_policy(stream: Stream, trimming: TrimOptions, count: int) -> list
 
 
 def _round_trim_to_radix_nodes(stream: Stream, count: int) -> int:
-    """Round the count of an approximate trim (``~``) down, as Redis does to whole radix tree nodes.
+    """Return how many of the ``count`` surplus entries an approximate trim (``~``) removes.
 
-    Entries then go in batches of NODE_ENTRIES, and most commands trim nothing.
+    Redis removes only whole nodes of its radix tree. To match that, entries are removed in batches
+    of NODE_ENTRIES, so most commands remove none.
     """
     entries = stream.entries
     if count == len(entries) or entries.has_large_entries:
@@ -383,8 +388,8 @@ def _iter_xread_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
 def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
     """Decorator that caches a parser's results for short requests. Callers must not change them.
 
-    This pays because a consumer repeats the same request, which is parsed for admission, for the
-    wait queues, and again when it is applied.
+    This pays because a consumer sends the same request over and over. Each request is also parsed
+    several times: when it arrives, when it blocks, and when it is executed.
     """
     cached = lru_cache(_CACHED_REQUESTS_MAX)(read)
 
@@ -398,7 +403,7 @@ def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
 
 @_cached_if_short
 def cluster_level_for_xreadgroup(argv: Argv) -> int:
-    """Return the cluster level from which all members support the options of this XREADGROUP."""
+    """Return the cluster level (feature version) that this XREADGROUP needs; higher with CLAIM."""
     claims = any(option == b"CLAIM" for option, _ in _iter_xread_options(argv))
     return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 

@@ -21,10 +21,11 @@ from kvstore.data.stream.entries import StreamEntries, StreamEntry
 from kvstore.data.stream.ids import ID_MAX
 
 _ID_BYTES: Final = 16
-# The count has 128 bits, because XSETID and RESTORE can set it to any 64-bit number, and it keeps
-# growing from there.
+# The count of removed entries has 128 bits, because XSETID and RESTORE can set it to almost any
+# 64-bit number, and it keeps growing from there.
 _COUNT_BYTES: Final = 16
-# The header begins with ELEMENT_MARK, so that it is not mistaken for a pointer to blocks.
+# The header: a marker byte, the last id, the highest deleted id, and the count of removed entries.
+# The marker is ELEMENT_MARK, so that the header is not mistaken for a pointer to blocks.
 _HEADER: Final = struct.Struct(f">c{_ID_BYTES}s{_ID_BYTES}s{_COUNT_BYTES}s")
 
 NODE_ENTRIES: Final = 100  # the entries in one node of Redis' radix tree
@@ -36,12 +37,13 @@ class Stream:
     """A stream that is opened for commands. Use ``open_stream`` to get the stream at a key."""
 
     def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes]) -> None:
-        """``parts`` are the stored header, entries and groups; all empty for a new stream."""
+        """Decode ``parts``: the stored (header, entries, groups), all empty for a new stream."""
         header, entries, groups = parts
         self.exists = bool(header)
         fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
         self.entries = StreamEntries(keys.blocks, entries, header[_HEADER.size :])
-        # The last id ever assigned. The header stores 0 for it if it equals the last entry's id.
+        # The last id ever assigned. Usually that is the last entry's id, and then the header stores
+        # 0 instead, so that XADD need not change the header.
         self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
         self.last_deleted_id = int.from_bytes(fixed[2])  # the highest id that XDEL has removed
         # How many entries were deleted or trimmed.
@@ -57,7 +59,7 @@ class Stream:
 
     @property
     def parts(self) -> tuple[bytes, bytes, bytes]:
-        """The parts to store for the stream."""
+        """The stream's stored form: (header, entries, groups)."""
         entries = self.entries
         last_id = 0 if self.last_id == entries.last_id() else self.last_id
         header = _encode_header(last_id, self.last_deleted_id, self.removed_count, entries.layouts)
@@ -65,7 +67,8 @@ class Stream:
 
     def save(self, event: str) -> None:
         """Store the stream's changes."""
-        # As in Redis, only a change of the entries triggers WATCH, and consumer activity does not.
+        # As in Redis, consumer activity must not trigger WATCH. So the key gets a new version only
+        # if entries were added or removed.
         keeps_version = event not in _ENTRY_EVENTS
         self.exists = True
         self._keys.update(self._key, STREAM, self.parts, event, keeps_version)
@@ -105,7 +108,8 @@ def open_stream(keys: Keyspace, key: bytes) -> Stream:
     return keys.open(key, STREAM, lambda keys, parts: Stream(keys, key, parts))
 
 
-@lru_cache(maxsize=100)  # most commands leave the header as it is
+# Cached, because most commands save the same header again.
+@lru_cache(maxsize=100)
 def _encode_header(last_id: int, last_deleted_id: int, removed_count: int, layouts: bytes) -> bytes:
     ids = last_id.to_bytes(_ID_BYTES), last_deleted_id.to_bytes(_ID_BYTES)
     count = removed_count.to_bytes(_COUNT_BYTES, signed=True)
