@@ -87,7 +87,7 @@ class GeoSearchOptions(NamedTuple):
     order: bytes = b""  # ASC or DESC
     limit: int | None = None  # COUNT
     is_any: bool = False  # ANY: return the first matches found, not the nearest
-    fields: frozenset[bytes] = frozenset()  # which of WITHDIST, WITHHASH and WITHCOORD
+    fields: frozenset[bytes] = frozenset()  # those of WITHDIST, WITHHASH and WITHCOORD given
     target: bytes | None = None  # the key that gets the result
     stores_distances: bool = False
     event: str = "geosearchstore"
@@ -295,11 +295,11 @@ def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
 
 # ---- Searches ------------------------------------------------------------------------------------
 
-# Points are read in pages of this size, so that a search with ANY can stop early. A cell with more
-# points is first subdivided, because most of them may lie outside the search area.
+# A search reads this many points at a time, so that it can stop early with ANY. A geohash cell with
+# more points is first split into quarters, to skip those outside the search area.
 _PAGE_POINTS: Final = 200
-# A match takes as much memory as this many elements. All nodes must agree on this number, because
-# it decides whether a write is refused.
+# For the memory limit, each point that a search has found counts as this many collection elements.
+# All nodes must use the same number, because it decides whether a write is refused.
 _ELEMENTS_PER_MATCH: Final = 3
 _DISTANCE: Final = itemgetter(0)  # the distance in a GeoMatch
 
@@ -307,7 +307,11 @@ _DISTANCE: Final = itemgetter(0)  # the distance in a GeoMatch
 def _candidate_ranks(
     members: SortedSet, cell: Cell, within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
-    """Yield the (start, stop) rank ranges of the points in a cell that may be in the search area."""
+    """Yield (start, stop) ranges of ranks that cover the points in a cell that may match.
+
+    No range has more than _PAGE_POINTS points. Parts of the cell outside the search area are
+    skipped where possible.
+    """
     scores, bounds = within.score_range(cell), within.bounds
     if scores is None:
         return
@@ -326,9 +330,9 @@ def _candidate_ranks(
 def _pages(
     blocks: Blocks, members: SortedSet, cells: Iterable[Cell], within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
-    """Yield the rank ranges to examine in all cells, and charge them to the read budget.
+    """Yield the (start, stop) ranges of ranks that a search has to examine in these cells.
 
-    Raises LongReadError.
+    Raises LongReadError if they hold too many points to read under the store lock.
     """
     for cell in cells:
         for start, stop in _candidate_ranks(members, cell, within):
@@ -339,9 +343,10 @@ def _pages(
 def _sort_by_estimates(
     blocks: Blocks, found: list[GeoMatch], within: AreaFilter, search: GeoSearchOptions
 ) -> list[GeoMatch]:
-    """Sort matches with estimated distances into the order of their exact distances.
+    """Sort matches by their exact distances, although ``found`` has only approximate ones.
 
-    The exact distance is computed only for points whose estimates are too close to decide.
+    Exact distances are slow, so they are computed only where two approximations are too close to
+    tell the order.
     """
     doubt_m, is_reversed = 2 * ESTIMATE_ERROR_M, search.order == b"DESC"
 
@@ -379,20 +384,22 @@ def _search_points(
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
     within, has_distances = AreaFilter(center, area), b"WITHDIST" in search.fields
-    # Estimating distances saves nothing if the reply shows the exact distance of every match. A
-    # write never estimates, because estimates use the C library and may differ between nodes.
+    # Use the faster, approximate distances if possible. They save nothing if the reply needs the
+    # exact distance of every match anyway. A write must not use them, because they come from the C
+    # library and may differ between nodes.
     shows_all = has_distances and (search.limit is None or search.is_any)
     estimates = within.can_estimate and search.target is None and not shows_all
     select = within.estimate if estimates else within.select
     pages = _pages(keys.blocks, members, geohash.covering_cells(center, area), within)
-    # List all pages first, which charges the read budget. A read that is too long then fails before
-    # it has computed any distance, and wastes no work when it is retried on a snapshot.
+    # Except with ANY, find all ranges before computing any distance. If they are too many to read
+    # under the store lock, the command is then aborted early, and little work is lost when it is
+    # retried on a snapshot.
     points: Iterator[GeoMatch] = chain.from_iterable(
         select(*members.columns(*page)) for page in (pages if search.is_any else [*pages])
     )
     if search.target is not None and is_large(keys, len(members), 0):
         if search.limit is None or search.is_any:
-            return islice(points, search.limit)  # the stored set does not depend on the order
+            return islice(points, search.limit)  # no sorting: a sorted set orders itself
         nearest = heapq.nlargest if search.order == b"DESC" else heapq.nsmallest
         held = chain(_while_they_fit(keys, islice(points, search.limit)), points)
         return nearest(search.limit, held, key=_DISTANCE)

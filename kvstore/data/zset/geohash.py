@@ -19,15 +19,18 @@ LONGITUDE_MAX: Final = 180.0
 LATITUDE_MAX: Final = 85.05112878  # the limit of Web Mercator, which omits the poles
 _POLE: Final = 90.0
 
-_STEPS: Final = 26  # bisections of each axis
-_SMALLEST_SHARE: Final = 2.0 ** (1 - _STEPS)  # the smallest interval, as a fraction of half an axis
+# A geohash halves the range of longitudes, and that of latitudes, this many times.
+_STEPS: Final = 26
+# The width of the smallest geohash cell in degrees, divided by LONGITUDE_MAX. Likewise for its
+# height and LATITUDE_MAX.
+_SMALLEST_SHARE: Final = 2.0 ** (1 - _STEPS)
 _EARTH_RADIUS_M: Final = 6372797.560856
 _EARTH_HALF_M: Final = 20037726.37  # half the circumference of the earth
 _RADIAN: Final = 0.017453292519943295
-# An area that reaches further than this, in metres or in degrees of longitude, is too distorted on
-# the map to get a bounding box.
+# A search area gets no bounding box if it reaches further from its centre than _LARGE_M metres, or
+# _WIDE degrees of longitude. The map distorts such an area too much.
 _LARGE_M: Final = 500_000.0
-_WIDE: Final = 10.0  # degrees
+_WIDE: Final = 10.0
 _LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 
 
@@ -50,14 +53,14 @@ class SearchArea(NamedTuple):
 
 
 def _interval_index(degrees: float, limit: float, steps: int) -> int:
-    """The index of the interval that has this coordinate, after ``steps`` bisections."""
+    """Return which of 2**steps equal intervals of [-limit, limit] contains ``degrees``."""
     return int((degrees + limit) / (2 * limit) * (1 << steps))
 
 
 def _interleave(latitude: int, longitude: int) -> int:
-    """Interleave the bits of both numbers.
+    """Interleave the bits of two numbers, with the latitude in the even bit positions.
 
-    Reading binary digits as base 4 spreads them out to every second bit.
+    Parsing a number's binary digits as base 4 puts a zero bit before each of its bits.
     """
     return int(f"{latitude:b}", 4) + 2 * int(f"{longitude:b}", 4)
 
@@ -68,7 +71,8 @@ def encode(point: GeoPoint) -> int:
     return _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
 
 
-# Translation tables from a byte of a geohash to its four bits of one axis, as a hexadecimal digit.
+# Each byte of a geohash has four bits of the longitude and four of the latitude. These tables for
+# ``bytes.translate`` extract one or the other, as a hexadecimal digit.
 _LONGITUDE_DIGITS, _LATITUDE_DIGITS = (
     b"".join(b"%x" % int(f"{byte:08b}"[first::2], 2) for byte in range(256)) for first in (0, 1)
 )
@@ -97,7 +101,8 @@ def _interval_start(index: int, limit: float, steps: int) -> float:
 
 
 def _interval_middle(index: int, limit: float) -> float:
-    # Equivalent to two calls of _interval_start, but faster: a search decodes many points.
+    # This averages the interval's start and end. It does not call ``_interval_start`` for them,
+    # because a search decodes many points and the calls would be slow.
     width = limit * _SMALLEST_SHARE
     middle = ((index * width - limit) + ((index + 1) * width - limit)) / 2
     return min(limit, middle)
@@ -126,7 +131,7 @@ class Origin:
         self._cosine = cosine(self._latitude)
 
     def north_m(self, latitude: float) -> float:
-        """The distance to a latitude."""
+        """Return the north-south distance in metres to a latitude."""
         return _EARTH_RADIUS_M * abs(latitude * _RADIAN - self._latitude)
 
     def distance_m(self, longitude: float, latitude: float) -> float:
@@ -148,9 +153,13 @@ _AROUND: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1
 
 
 class _Axis(NamedTuple):
-    """One axis of the grid of cells, and the range [low, high] that a search area covers on it."""
+    """The longitude or latitude axis of a search, divided into 2**steps equal intervals.
 
-    number: int  # the index of the interval that contains the centre
+    The axis runs from ``-limit`` to ``limit`` degrees, and the search area from ``low`` to
+    ``high``.
+    """
+
+    number: int  # the index of the interval that contains the search's centre
     limit: float
     steps: int
     low: float
@@ -168,12 +177,15 @@ class _Axis(NamedTuple):
 
     @property
     def is_covered(self) -> bool:
-        """Whether the centre's interval and its neighbours cover the area."""
+        """Whether the search area lies within the centre's interval and the two next to it."""
         first, last = self.neighbour(-1), self.neighbour(1)
         return self.edge(first) <= self.low and self.high <= self.edge(last + 1)
 
     def needs(self, step: int) -> bool:
-        """Return whether the area may reach into the interval at offset ``step``: -1, 0 or 1."""
+        """Return whether the search area may reach into an interval, so that it must be scanned.
+
+        ``step`` is 0 for the interval with the search's centre, and -1 or 1 for its neighbours.
+        """
         if step < 0:
             return self.edge(self.number) >= self.low
         return not step or self.edge(self.number + 1) <= self.high
@@ -283,20 +295,20 @@ def covering_cells(center: GeoPoint, area: SearchArea) -> list[Cell]:
 GeoMatch = tuple[float, bytes, float]  # a point's distance in metres, its member and its score
 
 _ALL_INDEXES: Final = (0, 2**32)
-# An *estimate* is a distance computed with the C library's trigonometry, which is several times as
-# fast as our deterministic functions. Within a bounding box, an estimate differs from the exact
-# distance by a few hundredths of a micrometre at most, so this bound is safe.
+# The most that a distance from ``AreaFilter.estimate`` may differ from the exact one. That method
+# uses the C library's trigonometry, which is several times as fast as our deterministic functions.
+# The real error is at most a few hundredths of a micrometre, so this bound is safe.
 ESTIMATE_ERROR_M: Final = 1e-5
 
 
 def _index_range(low: float, high: float, limit: float) -> tuple[int, int]:
-    """Return the indexes of the first and last of the finest intervals that overlap [low, high].
+    """Convert a range of degrees to the (first, last) index of the geohash intervals it overlaps.
 
-    The range is widened by one interval on each side, as a margin.
+    The result is widened by one interval on each side, as a margin for rounding.
     """
     first, last = _interval_index(low, limit, _STEPS), _interval_index(high, limit, _STEPS)
-    # Indexes beyond the end of the axis decode to its end, so a range that reaches the end includes
-    # them all.
+    # A score can encode an index beyond the end of the axis, which is decoded as the end itself. So
+    # if the range reaches that end, extend it to include all higher indexes.
     return first - 1, last + 1 if last + 2 < 1 << _STEPS else _ALL_INDEXES[1]
 
 
@@ -316,10 +328,11 @@ class AreaFilter:
             self._rows = _index_range(bounds.south, bounds.north, LATITUDE_MAX)
 
     def score_range(self, cell: Cell) -> tuple[int, int] | None:
-        """Return a half-open range of geohashes that covers a cell's overlap with the bounding box.
+        """Return the range of scores to scan in a cell: [start, stop), or None if there is none.
 
-        Return None if they do not overlap. A geohash grows with each coordinate, so all geohashes
-        in a rectangle lie between those of its south-west and north-east corners.
+        Only the rectangle in which the cell overlaps the search area's bounding box matters. A
+        geohash grows with each coordinate, so all geohashes in a rectangle lie between those of its
+        south-west and north-east corners.
         """
         (west, east), (south, north), (row, column, steps) = self._columns, self._rows, cell
         shift = _STEPS - steps
@@ -331,19 +344,21 @@ class AreaFilter:
 
     @property
     def can_estimate(self) -> bool:
-        """Whether the area is small, and away from the edges of the map."""
+        """Whether ``estimate`` may be used: the area is small, and away from the map's edges."""
         return _ALL_INDEXES[1] not in (self._columns[1], self._rows[1])
 
     def estimate(self, members: Sequence[bytes], scores: Sequence[float]) -> Iterator[GeoMatch]:
-        """Like ``select``, but faster, and the distances may be off by ESTIMATE_ERROR_M.
+        """Yield (approximate distance, member, score) for the members in the search area.
 
-        It selects exactly the same members. Call it only if ``can_estimate`` is true.
+        This finds exactly the same members as ``select``, and is faster. But each distance may be
+        off by ESTIMATE_ERROR_M. Call it only if ``can_estimate`` is true.
         """
         (west, east), (south, north) = self._columns, self._rows
         half_width_m, half_height_m, is_circle = self._area
         longitude, latitude = self._center
-        # The haversine formula needs half the angle between the centre and a point. On each axis,
-        # that is the point's interval index * step + offset.
+        # The haversine formula needs half the difference in longitude, and in latitude, between a
+        # point and the centre. Precompute factors so that the loop gets each in radians from the
+        # point's grid position, as ``column * x_step + x_offset`` and ``row * y_step + y_offset``.
         x_step, y_step = _SMALLEST_SHARE * LONGITUDE_MAX, _SMALLEST_SHARE * LATITUDE_MAX
         x_offset = (x_step / 2 - LONGITUDE_MAX - longitude) * _RADIAN / 2
         y_offset = (y_step / 2 - LATITUDE_MAX - latitude) * _RADIAN / 2

@@ -94,7 +94,8 @@ def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> 
     """Returns one random member, or several. With a negative count, members can repeat."""
     (count, has_scores), members = parsed, open_sorted_set(keys, key)
     ranks = random_ranks_for_read(keys, len(members), count)
-    # The ranks are reversed because Redis, when asked for all members, returns the highest first.
+    # If the count covers all members, ``ranks`` is in ascending order. Reverse it, because Redis
+    # then returns the highest score first.
     drawn = members.at_ranks(reversed(ranks))
     if has_scores:
         return with_scores(drawn)

@@ -32,8 +32,8 @@ _T = TypeVar("_T")
 
 # ---- The ends of a range -----------------------------------------------------------------------
 
-# A parsed bound of a range. Given a sorted set, it returns the rank at which the range begins or
-# ends.
+# A parsed min or max argument, as a function: given a sorted set, it returns the rank at which the
+# range begins or ends.
 RangeBound = Callable[[SortedSet], int]
 # Parses a bound. The second argument is whether it is the range's end. Raises BadRequestError.
 BoundParser = Callable[[bytes, bool], RangeBound]
@@ -100,7 +100,7 @@ class RangeQuery(NamedTuple):
 
 
 def _read_ranks(read: Callable[[int, int], list[_T]], ranks: range) -> list[_T]:
-    """Call ``read(start, stop)`` for a range of ranks, and reverse the result if it descends."""
+    """Return the items at ``ranks``, which may descend. ``read(start, stop)`` reads ascending."""
     if not ranks:
         return []
     if ranks.step > 0:

@@ -45,7 +45,8 @@ def _nan_to_zero(score: float) -> float:
 
 
 Aggregate = Callable[[float, float], float]
-# ``min`` and ``max`` return their first argument if the second is NaN, which matches Redis.
+# A weighted score can be NaN (inf * 0). ``min`` and ``max`` then keep the earlier score, as Redis
+# does, because they return their first argument if the second is NaN.
 _AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
     b"SUM": lambda one, other: _nan_to_zero(one + other),
     b"MIN": min,
@@ -163,7 +164,8 @@ def _intersect(
     if operation.does_store:
         require_memory_to_read(keys, smallest.members, copies=3)
     pairs = [(member, _nan_to_zero(weight * score)) for member, score in smallest.pairs()]
-    # Look up one source at a time, because the scores from all of them may not fit into memory.
+    # Intersect with one input at a time. Fetching the members' scores from all inputs first could
+    # take too much memory.
     for members, weight in others:
         others_scores = _scores_of(members, [member for member, _ in pairs])
         pairs = [
@@ -193,9 +195,10 @@ _FUNCTIONS: Final = {"zunion": _union, "zinter": _intersect, "zdiff": _diff}
 
 
 def _combine(keys: Keyspace, operation: CombineArgs) -> Iterable[ScoredMember]:
-    """Return the (member, score) pairs of the result, in any order.
+    """Return the (member, score) pairs of a union, intersection or difference, in any order.
 
-    A large result that is to be stored is computed one range of members at a time, to save memory.
+    For the STORE variants, a large result is computed one range of members at a time, to save
+    memory.
     """
     found_by_key = {key: _open_source(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]

@@ -26,11 +26,13 @@ from kvstore.protocol.replies import Double, Pairs, concatenated
 ScoredMember = tuple[bytes, float]  # a member and its score
 
 _SCORE_BYTES: Final = 8
-# A name in the order map is an encoded score followed by a member. These extract the two.
+# The keys of ``SortedSet._order`` consist of an encoded score followed by a member. These two
+# functions extract the score and the member.
 _code_of: Final = itemgetter(slice(_SCORE_BYTES))
 _member_of: Final = itemgetter(slice(_SCORE_BYTES, None))
 _DOUBLE: Final = struct.Struct(">d")
-_ZERO: Final = _DOUBLE.pack(-0.0)  # the encoding of the score 0
+# ``_encode_score(0)``. Encoded scores below this are negative.
+_ZERO: Final = _DOUBLE.pack(-0.0)
 _INVERTED: Final = bytes(range(255, -1, -1))  # a translation table that flips every bit
 
 
@@ -48,18 +50,19 @@ class SortedSet:
 
     @property
     def parts(self) -> tuple[bytes, bytes]:
-        """The parts to store for the sorted set."""
+        """The sorted set's stored form: (its map by member, its map by score)."""
         return self._scores.part, self._order.part
 
     @property
     def members(self) -> BlockMap:
-        """The map whose names are the members, for use as a set. Callers must not change it."""
+        """The map from members to encoded scores, for use as a read-only plain set."""
         return self._scores
 
     def with_members(self, members: BlockMap) -> SortedSet:
-        """Return a view whose ``pairs`` yields only the members in a ``MapSlice`` of this set.
+        """Return a view of this sorted set that is limited to one range of members.
 
-        Only ``pairs`` and ``scores`` may be used on the view.
+        ``members`` is a ``MapSlice`` of ``self.members``. Only ``pairs`` and ``scores`` may be used
+        on the view, and only ``pairs`` is limited to the range.
         """
         view = copy(self)
         view._scores = members
@@ -142,9 +145,10 @@ class SortedSet:
         self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
 
     def bulk_load(self, keys: Keyspace, slices: Iterable[Sequence[ScoredMember]]) -> None:
-        """Fill a new sorted set from batches of distinct members, in bounded memory.
+        """Fill a new sorted set from batches of distinct members, with little temporary memory.
 
-        If the result does not fit, raise OutOfMemoryError before anything is changed.
+        If the result would exceed the memory limit, raise OutOfMemoryError before anything is
+        changed.
         """
         by_member, by_score = ExternalSort(), ExternalSort()
         for part in slices:
@@ -191,8 +195,9 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        # A set of only a few members must not take this shortcut. Removing them one by one can
-        # allocate block ids, which are part of the state hash, so all versions must do it alike.
+        # Removing everything has a shortcut, but not for a set of very few members. Older versions
+        # remove those one by one, which can split a block and so use up a block id. The id counter
+        # is part of the state that nodes compare, so this version must do the same.
         if start <= 0 and stop >= len(self) > FEW_NAMES_MAX:
             self._scores.clear()
             self._order.clear()
@@ -302,7 +307,7 @@ def with_scores(members: Iterable[ScoredMember]) -> Pairs:
 
 
 def _decode_order_names(names: Sequence[bytes]) -> list[ScoredMember]:
-    """Split the names of the order map into members and scores."""
+    """Decode keys of ``SortedSet._order``, each a score and a member, into (member, score)."""
     scores = _decode_scores([*map(_code_of, names)])
     return [*zip(map(_member_of, names), scores, strict=True)]
 
