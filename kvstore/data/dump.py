@@ -42,17 +42,21 @@ VERSION: Final = 10  # the RDB version that Redis 7.0 writes
 # Dumps are limited, because every node stalls while it parses one: about 30 ms per MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
 _MEMORY_FACTOR: Final = 4  # a stored value takes less than this many times the size of its dump
-_ELEMENT_BYTES: Final = 32  # dumping this many bytes takes as long as reading one element
+# Dumping this many bytes counts as one element in the read budget, which limits how long a read may
+# hold the store lock.
+_ELEMENT_BYTES: Final = 32
 _TRAILER_BYTES: Final = 10
-# From cluster level 4 on, all members can RESTORE a string from a dump of up to this size.
+# The largest string dump that RESTORE accepts while some members still run version 0.4.0.
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
-# The highest RDB type that nodes of version 0.5.0 can read. The type is a dump's first byte: see
-# ``kvstore/data/rdb/serialization.py``.
+# The highest RDB type code (a dump's first byte) that nodes of version 0.5.0 can read. RESTORE of a
+# higher type has to wait until all members are upgraded.
 LAST_OLD_DUMP_TYPE: Final = b"\x19"
 RESTORE_COMMANDS: Final = frozenset(("RESTORE", "RESTORE-ASKING"))
-# KeyDB puts this auxiliary field, and a number, between the value and the trailer.
+# KeyDB, a fork of Redis, adds a timestamp to its dumps: these bytes and a number, right after the
+# value.
 _KEYDB_STAMP: Final = b"\xfa\x0bmvcc-tstamp"
-_KEYDB_TAIL_BYTES_MAX: Final = 64  # an upper bound on that field plus the trailer
+# The most bytes that follow the value in a KeyDB dump: the timestamp, the version and the checksum.
+_KEYDB_TAIL_BYTES_MAX: Final = 64
 
 # ---- Dumps ---------------------------------------------------------------------------------------
 
@@ -69,7 +73,7 @@ def with_trailer(data: bytes) -> bytes:
 
 
 def without_trailer(data: bytes) -> bytes:
-    """Verify and strip the trailer. Raises BadRequestError if the checksum is wrong."""
+    """Strip a dump's version and checksum. Raises BadRequestError if the checksum is wrong."""
     checksum = int.from_bytes(data[-8:], "little")
     if len(data) < _TRAILER_BYTES or crc64(data[:-8]) != checksum:
         raise BadRequestError("DUMP payload version or checksum are wrong")
@@ -88,9 +92,10 @@ def check_dump(data: bytes) -> None:
 
 
 def without_keydb_stamp(argv: Argv) -> Argv:
-    """Return a validated RESTORE without the timestamp field that KeyDB adds to its dumps.
+    """Return a RESTORE command without the timestamp that KeyDB, a Redis fork, adds to its dumps.
 
-    The field must not get into the log, because members of older versions would halt at it.
+    The command must have been validated. The timestamp must not get into the log, because members
+    of older versions can't parse it, and would halt at that entry.
     """
     data = argv[3]
     if _KEYDB_STAMP not in data[-_KEYDB_TAIL_BYTES_MAX:]:
@@ -116,7 +121,10 @@ def _reader_of(data: bytes) -> RdbReader:
 
 
 def _decode_if_it_fits(keys: Keyspace, data: bytes) -> RdbValue:
-    """Decode a dump for RESTORE. Raise OutOfMemoryError as soon as the value is known not to fit."""
+    """Decode a dump for RESTORE, within the memory limit.
+
+    Raise OutOfMemoryError as soon as it is clear that the value would exceed the limit.
+    """
     reader = _reader_of(data)
     reader.on_unpacked = lambda count, size_bytes: keys.require_memory(
         0, read_bytes(count, 2 * size_bytes)
@@ -240,10 +248,10 @@ def check_restore(argv: Argv) -> None:
 
 
 def _cluster_level_for_restore(argv: Argv) -> int:
-    """Return the cluster level from which all members can read the dump of this RESTORE."""
+    """Return the cluster level (feature version) that this RESTORE needs, given its dump's type."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        # Type 0 is a string. Members that know no collections can restore that too.
+        # Type 0 is a string, which even members too old to support collections can restore.
         return USERS_LEVEL
     return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
 
@@ -279,7 +287,7 @@ def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) ->
     if expires_at is None or not keys.context.has_passed(expires_at):
         keys.put(key, import_value(keys, _decode_if_it_fits(keys, dump)), expires_at, "restore")
     elif is_there:
-        # The expiry has passed, so delete the old key. If there is none, do nothing at all, so that
-        # a WATCH on the key is not triggered.
+        # The given expiry has already passed, so this ``put`` only deletes the old key. It is
+        # skipped if there is no old key, because it would trigger a WATCH although nothing changed.
         keys.put(key, b"", expires_at)
     return OK

@@ -1,7 +1,7 @@
-"""GETS: a key's whole value, of any type, with its version.
+"""GETS, a command that Redis lacks: it returns a key's whole value, of any type, and its version.
 
-The plain-text protocol shows it as JSON: a hash as an object, a list and a set as arrays, a sorted
-set as an object of scores, and a stream as its entries in order.
+This store's plain-text protocol shows the value as JSON: a hash as an object, a list and a set as
+arrays, a sorted set as an object of scores, and a stream as its entries in order.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Pages of keys with their sizes, for MEMORY SCAN.
+"""Lists keys with their sizes, one page at a time, for MEMORY SCAN.
 
 Pages are in SCAN's order (``kvstore/data/table/scan_order.py``). That order follows a hash of the
-key, so the first pages are a random sample. No block is read, and nothing counts as a hit or an
-access. A key that has expired is included until it is deleted, as it still takes memory.
+key, so the first pages are a random sample. The content of large values is not read, and listing a
+key counts neither as a keyspace hit nor as an access. A key that has expired is included until it
+is deleted, as it still takes memory.
 
 The caller holds the store lock to get a page, but may iterate over the page without the lock.
 """
@@ -24,8 +25,8 @@ from kvstore.data.engine.value_types import (
 )
 
 PAGE_KEYS: Final = 500  # a page takes about 2 ms
-# A value of this size is always stored outside its key's record. So the key table's indexes can
-# find all such keys without a full scan.
+# The lowest size limit that ``page_of_large_keys`` accepts. The key table keeps separate indexes of
+# values this large, so they can be found without scanning all keys.
 LARGE_BYTES_MIN: Final = 32 * 1024
 
 
@@ -52,16 +53,20 @@ def page_of_keys(keys: Keyspace, position: int) -> tuple[Iterator[KeySize], int]
 def page_of_large_keys(
     keys: Keyspace, position: int, large_bytes: int
 ) -> tuple[Iterator[KeySize], int]:
-    """Like ``page_of_keys`` for the large keys, without visiting the small ones."""
+    """Like ``page_of_keys``, but find only the keys that take at least ``large_bytes``.
+
+    This uses an index, and so does not have to visit the small keys.
+    """
     assert large_bytes >= LARGE_BYTES_MIN
-    # A key's size includes overhead, so a somewhat shorter string may qualify too. Ask for strings
-    # of half the size, and then filter exactly.
+    # A key's size includes overhead, so a string somewhat shorter than ``large_bytes`` may qualify
+    # too. So fetch all strings of at least half that length, and then filter by the exact size.
     names, position = keys.external_page(position, PAGE_KEYS, large_bytes // 2)
     return (size for size in _sizes(keys, names) if size.is_large(large_bytes)), position
 
 
 def _sizes(keys: Keyspace, names: Sequence[bytes]) -> Iterator[KeySize]:
-    # Collect parallel lists, because a page full of tuples would trigger the garbage collector.
+    # Collect one list per field, and build each ``KeySize`` only when the caller iterates. Creating
+    # hundreds of tuples at once would trigger the garbage collector.
     types, sizes, have_ttls = list[str](), list[int](), list[bool]()
     lengths: list[int | None] = []
     for row in map(keys.row, names):
@@ -81,6 +86,6 @@ def _length(keys: Keyspace, value: Value) -> int | None:
     """
     if isinstance(value, bytes) or (kind := type_of(value)) is LONG_STRING:
         return None
-    # Count the elements in the value's first part. A stream's first part is its header, so use the
-    # second, which has the entries.
+    # A stored value consists of parts, and normally the first has all the elements. But a stream's
+    # first part is its header, and its entries are in the second.
     return len(BlockCollection(keys.blocks, unpack(value)[1 if kind is STREAM else 0]))

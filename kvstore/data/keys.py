@@ -29,8 +29,8 @@ from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
 from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 
 commands: Final = CommandGroup("generic")
-# The commands that only the nodes themselves use, in the log and for WATCH. No client may send
-# them.
+# Internal commands, which no client may send. Nodes use them to delete expired keys, to evict keys,
+# and to implement WATCH.
 internal: Final = CommandGroup("generic")
 
 # ---- Which keys there are ----------------------------------------------------------------------
@@ -77,7 +77,10 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
 
 
 def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
-    """The stored keys that match but have expired. Raises ExpiredKeysError."""
+    """Return the keys that match the pattern, but have expired and are not deleted yet.
+
+    Raises ExpiredKeysError.
+    """
     return {key for key in keys.expiry_candidates() if matches(key) and keys.get(key) is None}
 
 
@@ -110,7 +113,7 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def _of_type(keys: Keyspace, names: list[bytes], type_name: str | None) -> list[bytes]:
-    """Return those of the stored keys in ``names`` that have this type; all if it is None."""
+    """Return the keys in ``names`` that have this type, or all of them if ``type_name`` is None."""
     if type_name is None:
         return names
     return [key for key in names if type_name_of(keys.peek(key)) == type_name]
@@ -177,8 +180,8 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
             return 1
 
 
-# The subcommands with the flag ``node`` are handled in
-# ``kvstore/server_commands/memory_commands.py``.
+# The subcommands with the flag ``node`` are about the node rather than a key. They are only listed
+# here, and implemented in ``kvstore/server_commands/memory_commands.py``.
 _MEMORY_SUBCOMMANDS: Final = SubcommandTable(
     Subcommand("DOCTOR", "Says whether there is enough memory.", flags="node"),
     Subcommand("MALLOC-STATS", flags="node"),
@@ -336,8 +339,8 @@ def _copy(
     if value is None or (target.get(new_key) is not None and not replace):
         return 0
     if event == "copy_to":
-        # The copy shares its immutable blocks with the original, so it needs no temporary memory.
-        # Only the growth over the value that it replaces has to fit.
+        # A large value is copied without duplicating its bytes, so no temporary memory is needed.
+        # Only the difference to the value that the copy replaces must fit under the memory limit.
         replaced_bytes = target.memory_usage(new_key) if new_key in target else 0
         keys.require_memory(keys.memory_usage(key) - replaced_bytes)
         value = keys.copy_value(value)
@@ -402,7 +405,8 @@ def check_flush(argv: Argv) -> None:
 def flushall(keys: Keyspace, _: None) -> Reply:
     """Deletes every key of every database.
 
-    Client sessions stay: a retried FLUSHALL must find that it was already applied.
+    The client sessions, which detect retried writes, are kept. Otherwise a retry of this FLUSHALL
+    would be applied a second time.
     """
     for database in keys.databases:
         if len(database):
@@ -431,8 +435,11 @@ PURGED_FIELDS_MAX: Final = 2000  # expired hash fields per PURGE, so that it sta
 def purge(keys: Keyspace, args: Argv) -> Reply:
     """Deletes keys whose expiry is still the given one and has passed.
 
-    So a PURGE is harmless if it comes late, twice, or from a former primary. From hashes it removes
-    the expired fields: if there are many, the next PURGE removes the rest.
+    The primary appends this internal command to the log, to remove expired keys. The conditions
+    make it harmless if it is applied late or twice, or comes from a former primary.
+
+    If a key is a hash with expired fields, those fields are removed. If there are too many for one
+    PURGE, later ones remove the rest.
     """
     count = fields = 0
     for key, expires_at in zip(args[::2], args[1::2], strict=True):
@@ -446,13 +453,13 @@ def purge(keys: Keyspace, args: Argv) -> Reply:
 
 @internal.read("VERSION key", "kv-0.1")
 def version(keys: Keyspace, key: bytes) -> Reply:
-    """The version of a key, whatever it holds; 0: there is no such key."""
+    """Returns the version of a key of any type, or 0 if there is no such key."""
     return 0 if keys.get(key) is None else keys.version(key)
 
 
 @internal.write("EVICT key version", "kv-0.1", level=4)
 def evict(keys: Keyspace, argv: Argv) -> Reply:
-    """Evicts a key that still has this version, to free memory."""
+    """Evicts a key to free memory, unless it was written since it had the given version."""
     key = argv[1]
     if keys.get(key) is None or keys.version(key) != int(argv[2]):
         return 0

@@ -31,8 +31,8 @@ _FIXED_ENCODINGS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"st
 # this many bytes.
 _NAMES_MAX: Final = {HASH: 512, EXPIRING_HASH: 512, SET: 512, SORTED_SET: 128}
 _STRING_BYTES_MAX: Final = 64
-# No collection that Redis would encode compactly takes more memory here than this. So the elements
-# of a larger one need not be read.
+# A collection that takes more memory than this is certainly too large for Redis' compact encodings.
+# So its encoding is known without reading its elements.
 _PACKED_BYTES_MAX: Final = 256 * 1024
 
 
@@ -45,7 +45,7 @@ def encoding_of(blocks: Blocks, value: Value) -> bytes:
     kind = type_of(value)
     if kind in _FIXED_ENCODINGS:
         return _FIXED_ENCODINGS[kind]
-    # For hashes, sets and sorted sets, the first part is a map with all fields or members.
+    # The stored value of a hash, set or sorted set begins with a map of all its fields or members.
     part = unpack(value)[0]
     names = BlockMap(blocks, part)
     is_small = len(names) <= _NAMES_MAX[kind] and blocks.size_bytes(part) <= _PACKED_BYTES_MAX

@@ -98,7 +98,11 @@ def write_value_pieces(keys: Keyspace, value: str) -> Iterator[bytes]:
 
 
 def import_value(keys: Keyspace, content: RdbValue) -> Value:
-    """Build a value to store from an ``RdbValue``. It gets its own blocks."""
+    """Convert an ``RdbValue`` to the form in which a key stores it.
+
+    A large collection is written to ``keys.blocks`` right away, so the caller must store the
+    result.
+    """
     match content:
         case bytes():
             return content
@@ -145,7 +149,8 @@ def _import_expiring_hash(keys: Keyspace, content: ExpiringHashValue) -> Value:
     fields = ExpiringFields(keys.blocks, keys.context)
     for field, value, expires_at_ms in content:
         fields.put(field, value)
-        # An expiry in the past is fine: commands do not see the field, and a PURGE removes it.
+        # An expiry in the past needs no special care: commands do not see the field, and the
+        # regular cleanup of expired keys and fields removes it.
         if expires_at_ms:
             expires_at = keys.resolve_expiry(Expiry(expires_at_ms, is_absolute=True))
             fields.set_expiry(field, expires_at)
@@ -174,7 +179,7 @@ def _export_group(group: consumer_groups.ConsumerGroup) -> serialization.RdbCons
     # consumer with an empty name.
     if any(each.consumer == NO_CONSUMER for each in pending):
         names[NO_CONSUMER] = serialization.NO_CONSUMER
-        # The empty name goes first, because Redis dumps consumers sorted by name.
+        # Put the consumer with the empty name first, because Redis dumps consumers sorted by name.
         seen = {serialization.NO_CONSUMER: 0, **seen}
     return serialization.RdbConsumerGroup(
         group.name,

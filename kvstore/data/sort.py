@@ -33,8 +33,11 @@ from kvstore.protocol.replies import Argv, LazyReply, Reply
 
 commands: Final = CommandGroup("generic", level=6)
 
-_LOOKUP_COST: Final = 4  # looking up a pattern's key takes as long as reading this many elements
-_COPIED_PER_LOOKUP: Final = 20  # a snapshot copies this many keys in the time of one lookup
+# Looking up one key for BY or GET counts as this many elements in the read budget, which limits how
+# long a read may hold the store lock.
+_LOOKUP_COST: Final = 4
+# Looking up one key takes as long as copying this many keys into a snapshot of the whole database.
+_COPIED_PER_LOOKUP: Final = 20
 _REFERENCE_BYTES: Final = 8  # the memory of one slot in a Python list
 
 
@@ -136,8 +139,9 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
             return _store_large(keys, key, options.destination, options)
         references_bytes = _REFERENCE_BYTES * limited * len(options.gets)
         keys.require_memory(0, read_bytes(count, size_bytes) + references_bytes)
-    # A long read is normally retried on a snapshot of the keys that it names, which would lack the
-    # keys that the patterns refer to. So take a snapshot with those keys here.
+    # A read that is too long to run under the store lock is normally retried on a snapshot of the
+    # keys in its arguments. But BY and GET also read other keys. So if this SORT is long, take a
+    # snapshot here that includes those keys.
     if options.reads_other_keys:
         length = len(_open_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])
@@ -216,7 +220,7 @@ def _with_sort_keys(
 
 
 def _while_they_fit(keys: Keyspace, values: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    """Yield the values, and raise OutOfMemoryError once their total size no longer fits."""
+    """Yield the values, and raise OutOfMemoryError once their total exceeds the memory limit."""
     size_bytes, checked_bytes = 0, 0
     for value in values:
         size_bytes += len(value or b"")
@@ -235,7 +239,7 @@ def _collect(
 def _snapshot_for_patterns(
     keys: Keyspace, key: bytes, options: SortOptions, lookups: int
 ) -> Keyspace:
-    """A snapshot with all keys that the patterns refer to."""
+    """Return a snapshot that has the key to sort, and all keys that BY and GET will read."""
     if len(keys) < _COPIED_PER_LOOKUP * lookups:
         return keys.snapshot_all()
     elements = _elements(keys, key, SortOptions() if options.is_sorting else options)
