@@ -23,15 +23,14 @@ from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.errors import KVError
 from kvstore.execution import request_stats
 from kvstore.execution.admission import admit
-from kvstore.execution.engine import Attempt, clock_entry_for, track_reads
+from kvstore.execution.engine import Attempt, track_reads
 from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.execution.request import Request
 from kvstore.execution.request_cost import BYTE_S, first_quantum, is_short
-from kvstore.execution.retrying_runner import BLOCKING_ARGS_MAX, final_error
+from kvstore.execution.retrying_runner import final_error
+from kvstore.execution.routing import _can_run_on_loop, _may_begin_request
 from kvstore.execution.timed_out_clients import refuse_if_abandoned
-from kvstore.protocol.command import Command
 from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
-from kvstore.protocol.parser import ParsedRequest
 from kvstore.service.service import Service
 from kvstore.state.transactions import queued_commands_size_bound
 from raft.core.entries import DATA_BYTES_MAX
@@ -356,47 +355,12 @@ def _end_flight(in_flight: dict[bool, float], key: bool, began_s: float) -> None
         in_flight.pop(key, None)
 
 
-def _may_begin_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
-    """Whether the first item may be, or begin, a request for the store. Spares others a second admission."""
-    first = items[0]
-    if type(first) is not Command:
-        return False
-    spec = first.spec
-    if client.queue is not None:
-        return spec.name == "EXEC"
-    if spec.node_subcommands and len(first) > 1 and first[1].upper() in spec.node_subcommands:
-        return False
-    return "on_loop" not in spec.flags or (spec.name == "MULTI" and len(items) > 2)
-
-
 def _fitting_count(requests: Sequence[Request]) -> int:
     """Return how many of the first requests fit in one message to the primary."""
     if len(requests) <= _ALWAYS_FITTING_COUNT:
         return len(requests)
     sizes = itertools.accumulate([request.size_bytes or RECEIVE_BYTES for request in requests])
     return bisect_right([*sizes], DATA_BYTES_MAX)
-
-
-def _can_run_on_loop(request: Request) -> bool:
-    """Whether the request is quick enough for the event loop. Otherwise the client's thread runs it."""
-    client = request.client
-    if request.calls_count:
-        return False
-    if request.kind in ("write", "script"):
-        request.size_bytes = queued_commands_size_bound(request.argvs)
-        if request.watched:
-            request.size_bytes += client.watched.size_bytes
-        if request.size_bytes > STEP_ITEM_BYTES_MAX:
-            return False
-    match request.kind:
-        case "wait":  # a tracking client may get invalidations while it is blocked
-            is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
-            return is_short and client.wire_protocol == "resp" and client.cache is None
-        case "script":
-            return client.wire_protocol == "resp"
-        case "read":
-            return not (client.allows_stale_reads or request.has_long_read)
-    return not clock_entry_for(request)
 
 
 def _return_to_client_thread(request: Request) -> None:
