@@ -98,7 +98,7 @@ HEURISTICS: Final = (
     Heuristic(
         "preadmitted calls of scripts",
         "kvstore/scripts/runner.py",
-        {"READS_AND_WRITES if may_write else READS": "{}"},
+        {"preadmitted_commands(*map(_applies_to_of, self._conditions))": "{}"},
         [loads.script_calls(20, 50), loads.script_calls(500, 4)],
     ),
     Heuristic(

@@ -152,7 +152,7 @@ def _simple_kind_of(spec: CommandSpec) -> str:
     return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 
-_SIMPLE_KINDS: Final = {spec: _simple_kind_of(spec) for spec in TABLE}
+SIMPLE_KINDS: Final = {spec: _simple_kind_of(spec) for spec in TABLE}
 _SESSION: Final = COMMANDS["SESSION"]
 
 
@@ -167,7 +167,7 @@ def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
             return ""
         command = item.options if item.spec is _SESSION and item.options else item
         spec = command.spec
-        found = _SIMPLE_KINDS[spec]
+        found = SIMPLE_KINDS[spec]
         if not found or found != (kind or found):
             return ""
         if spec.wait_ms and spec.wait_ms(command) is not None:

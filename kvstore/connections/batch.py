@@ -22,7 +22,7 @@ from kvstore.commands.dispatch import parse_commands, simple_request_kind
 from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.errors import KVError
 from kvstore.execution import request_stats
-from kvstore.execution.admission import admit
+from kvstore.execution.admission import Shortcut, admit
 from kvstore.execution.engine import Attempt, track_reads
 from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.execution.request import Request
@@ -71,9 +71,7 @@ class Batch:
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
         self._leader_changes = 0  # the node's count at the last ``start``
-        # Whether the fast path is open. Computed once per iteration; None until then.
-        self._fast_reads_allowed: bool | None = None
-        self._fast_writes_allowed: bool | None = None
+        self.shortcut = Shortcut(service)
 
     # ---- Collecting requests ----
 
@@ -89,7 +87,9 @@ class Batch:
         may_join = client.state is OPEN and not self._service.pause.is_active
         if client.cache is not None and client.cache.mode.no_loop:
             may_join = False  # NOLOOP needs the client's writes in entries of their own
-        may_skip_admission = may_join and client.queue is None and client.is_unrestricted
+        may_skip_admission = (
+            may_join and client.queue is None and self.shortcut.is_open_for_client(client)
+        )
         is_columnar = type(commands) in FAST_PATH_TYPES
         if may_skip_admission and is_columnar and self._try_add_fast_path(connection, commands):
             return True
@@ -153,15 +153,9 @@ class Batch:
 
     def _admits_all(self, client: Client, kind: str) -> bool:
         """Whether admission would now pass every simple command of this kind."""
-        if kind == "read":
-            if self._fast_reads_allowed is None:
-                self._fast_reads_allowed = self._service.store.migrated_error is None
-            return self._fast_reads_allowed and not (
-                client.is_readonly and client.allows_stale_reads
-            )
-        if self._fast_writes_allowed is None:
-            self._fast_writes_allowed = self._service.allows_fast_path_writes()
-        return self._fast_writes_allowed
+        if kind == "read" and client.allows_stale_reads:
+            return False
+        return self.shortcut.is_open_for_kind(kind)
 
     def _try_add_admitted(self, connection: ClientConnection) -> bool:
         """Admit the items' first request, and add it unless it could stall the event loop."""
@@ -258,7 +252,7 @@ class Batch:
 
         Continues in ``_answer``.
         """
-        self._fast_reads_allowed = self._fast_writes_allowed = None
+        self.shortcut.expire()
         leader_changes = self._service.node.internal.leader_changes
         if self._leader_changes != leader_changes:
             for ack_before_apply in [*self._writes]:

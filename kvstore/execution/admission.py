@@ -1,17 +1,21 @@
-"""Admission control: rejects or pauses a request. Any thread.
+"""Admission control: decides whether a command may run now, or is rejected or paused. Any thread.
 
-The fast path and the calls of scripts have checks of their own, which must agree with these: see
-docs/adr/0026.
+``CONDITIONS`` lists every reason to reject a well-formed command. ``admit`` goes through the list,
+and the shortcuts that skip ``admit`` are derived from it, so a new refusal is one new row. The
+commands that a script calls are admitted in the script worker: see ``kvstore/scripts/runner.py``.
 
-Nothing is recorded here, so a request can be checked repeatedly: on arrival, just before execution
-(permissions and free memory may have changed), and at EXEC. The exception is
+Admission records nothing, so a command can be checked several times: on arrival, just before it
+executes (permissions and free memory may have changed), and at EXEC. The exception is
 ``recheck_permissions``, whose refusal is final and goes into ACL LOG.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Final, Literal, TypeGuard
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+from itertools import repeat
+from operator import attrgetter, call
+from typing import Final, Literal, NamedTuple, TypeGuard
 
 from kvstore.client_state.batch_session import precedes_write
 from kvstore.client_state.client import Client
@@ -19,6 +23,7 @@ from kvstore.client_state.client_states import IN_EXEC
 from kvstore.commands import registry
 from kvstore.commands.dispatch import (
     COMMANDS_WITH_DATABASE_ARG,
+    SIMPLE_KINDS,
     parse_command,
     validate_args,
 )
@@ -26,7 +31,7 @@ from kvstore.commands.handshake import Treatment, handshake_treatment
 from kvstore.data.keys import databases_of
 from kvstore.errors import BadRequestError, KVError, NotYetKnownError, StaleAdmissionError
 from kvstore.memory.consumer_reserve import is_acknowledgment
-from kvstore.persistence.rewrites import is_swap
+from kvstore.persistence.rewrites import SWAP_COMMANDS, is_swap
 from kvstore.protocol.arguments import SubcommandError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
@@ -41,6 +46,144 @@ from kvstore.version import PROGRAM, USERS_LEVEL
 
 # The flags of commands that are redirected once all keys have migrated to another store.
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
+
+_Check = Callable[[Client, CommandSpec, Argv], KVError | None]
+
+
+# ---- The conditions ----
+
+
+class Condition(NamedTuple):
+    """One reason to reject a command.
+
+    The last two fields tell the shortcuts when they may skip the check. If a row has neither, the
+    commands that it applies to never take a shortcut.
+    """
+
+    applies_to: Callable[[CommandSpec], bool]
+    # Returns the error for a command to which the condition applies, or None to let it pass.
+    check: _Check
+    # Returns True only if the check would now pass every command on this node.
+    node_passes: Callable[[Service], bool] = lambda _: False
+    # Returns True only if the check would now pass every command of this client.
+    client_passes: Callable[[Client], bool] | None = None
+
+
+def _check_database_numbers(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    # An invalid number in the log would halt members that run an older version.
+    try:
+        for number in databases_of(registry.unwrap_session(argv)):
+            client.service.store.databases.check(number)
+    except KVError as error:
+        return without_traceback(error)
+    return None
+
+
+def _check_protocol(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    return BadRequestError(SCRIPTS_NEED_RESP) if client.wire_protocol == "lines" else None
+
+
+def _check_acl(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    if client.is_unrestricted:
+        return None
+    return client.service.access.permission_error(client, spec, argv)
+
+
+def _check_witness(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    if not client.service.settings.witness:
+        return None
+    return witness_commands.rejection(client, spec, argv)
+
+
+def _check_script_evicted(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    """Make a client in a batch session reconnect if the cache may have evicted one of its scripts.
+
+    The client sends its scripts again when it reconnects. This refusal comes at most once while the
+    cache turns over, so a script that was never loaded still gets NOSCRIPT.
+    """
+    if (mode := client.session_mode) is None:
+        return None
+    cache = client.service.scripts.cache
+    if cache.evicted_used_at < mode.scripts_added_count or cache.get(argv[1].lower()) is not None:
+        return None
+    return ResumeError("a script that this connection has sent may have been evicted")
+
+
+def _check_migrated(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    return client.service.machine.store.migrated_error
+
+
+def _check_cluster_level(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    level = client.service.machine.store.cluster_level.level
+    if level >= PROGRAM.level:
+        return None
+    needed = max(registry.required_cluster_level(argv), USERS_LEVEL if client.database else 1)
+    return NotYetKnownError.at(level, needed) if needed > level else None
+
+
+def _check_swap_fits_disk(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    if not (is_swap(spec, argv) and _takes_writes_of(client)):
+        return None
+    return client.service.rewrite_error([(client.database, argv)])
+
+
+def _check_write_rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
+    """Reject a write that adds data to a full node, unless it fits into the consumer reserve."""
+    service = client.service
+    if not ((rejection := service.write_rejection()) and _takes_writes_of(client)):
+        return None
+    argv = registry.unwrap_session(argv)
+    spec = registry.lookup(argv)
+    reserve_bytes = service.reserve.left_bytes(client.reserve_claim)
+    is_refused = spec.may_add_data(argv) and not spec.fits_reserve(argv, reserve_bytes)
+    return rejection if is_refused else None
+
+
+def _takes_writes_of(client: Client) -> bool:
+    """Whether this node proposes or forwards the client's writes, instead of redirecting it."""
+    return client.service.node.is_leader or client.is_served_by_any_node
+
+
+def _is_write(spec: CommandSpec) -> bool:
+    """Whether a command writes. A "logged" read has the write flag only to get into the log."""
+    return "write" in spec.flags and "logged" not in spec.flags
+
+
+# Is this client allowed to send this command to this node?
+_REQUEST_CONDITIONS: Final = (
+    Condition(lambda spec: spec.name in COMMANDS_WITH_DATABASE_ARG, _check_database_numbers),
+    Condition(lambda spec: "script" in spec.flags, _check_protocol),
+    Condition(lambda spec: True, _check_acl, client_passes=attrgetter("is_unrestricted")),
+    Condition(lambda spec: True, _check_witness, lambda service: not service.settings.witness),
+    Condition(lambda spec: spec.name.startswith("EVALSHA"), _check_script_evicted),
+)
+# Can the store execute the command now? A queued command is checked against these again at EXEC.
+_AVAILABILITY_CONDITIONS: Final = (
+    Condition(
+        lambda spec: "write" in spec.flags,
+        _check_migrated,
+        # Writes leave the shortcut as soon as a migration begins.
+        lambda service: service.machine.store.migration is None,
+    ),
+    Condition(
+        lambda spec: "write" not in spec.flags and not spec.flags.isdisjoint(_REDIRECTED_FLAGS),
+        _check_migrated,
+        lambda service: service.machine.store.migrated_error is None,
+    ),
+    Condition(
+        # A read that older members don't know can enter the log inside a transaction.
+        lambda spec: "write" in spec.flags or "script" in spec.flags or spec.level > 1,
+        _check_cluster_level,
+        lambda service: service.machine.store.cluster_level.level >= registry.COMMANDS_LEVEL,
+    ),
+    Condition(lambda spec: _is_write(spec) and spec.name in SWAP_COMMANDS, _check_swap_fits_disk),
+    Condition(_is_write, _check_write_rejection, lambda service: service.write_rejection() is None),
+)
+# In the order in which they are checked. The client gets the error of the first that fails.
+CONDITIONS: Final = (*_REQUEST_CONDITIONS, *_AVAILABILITY_CONDITIONS)
+
+
+# ---- Full admission ----
 
 
 def admit(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
@@ -57,77 +200,37 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
         return item
     try:
         spec = parse_command(item).spec
-        if spec.name in COMMANDS_WITH_DATABASE_ARG:
-            # An invalid number in the log would halt older members.
-            for number in databases_of(registry.unwrap_session(item)):
-                client.service.store.databases.check(number)
     except KVError as error:
         return without_traceback(error)
-    if "script" in spec.flags and client.wire_protocol == "lines":
-        return BadRequestError(SCRIPTS_NEED_RESP)
-    if not client.is_unrestricted and (
-        refusal := client.service.access.permission_error(client, spec, item)
-    ):
-        return refusal
-    if client.service.settings.witness and (
-        refusal := witness_commands.rejection(client, spec, item)
-    ):
-        return refusal
+    for check in _request_checks(spec):
+        if refusal := check(client, spec, item):
+            return refusal
+    # Some commands have a variant of their spec, which says how this call of them is executed.
     if spec.node_subcommands and item[1].upper() in spec.node_subcommands:
         return spec.node_spec
     if "write" in spec.flags and not registry.only_reads(spec, item):
         return spec
-    return spec.read_only_spec if client.session_mode is None else _in_session(client, spec, item)
-
-
-def _in_session(client: Client, spec: CommandSpec, argv: Argv) -> CommandSpec | KVError:
-    """The end of ``check_request`` for a read or a script in a batch session."""
-    if spec.name.startswith("EVALSHA") and _may_have_evicted(client, argv[1]):
-        return ResumeError("a script that this connection has sent may have been evicted")
-    return spec.logged_spec if precedes_write(argv) else spec.read_only_spec
+    if client.session_mode is not None and precedes_write(item):
+        return spec.logged_spec
+    return spec.read_only_spec
 
 
 def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
     """Return why a valid, authorized request can't run now: migration, cluster level, memory or disk."""
-    service = client.service
-    store = service.store
-    if (migrated_error := store.migrated_error) and spec.flags & _REDIRECTED_FLAGS:
-        return migrated_error
-    is_write = "write" in spec.flags
-    # A read that older members don't know can enter the log inside a transaction.
-    if not (is_write or "script" in spec.flags or spec.level > 1):
-        return None
-    level = store.cluster_level.level
-    if level < PROGRAM.level:
-        needed = max(registry.required_cluster_level(argv), USERS_LEVEL if client.database else 1)
-        if needed > level:
-            return NotYetKnownError.at(level, needed)
-    takes_writes = (
-        is_write
-        and "logged" not in spec.flags
-        and (service.node.is_leader or client.is_served_by_any_node)
-    )
-    swaps = takes_writes and is_swap(spec, argv)
-    if swaps and (error := service.rewrite_error([(client.database, argv)])):
-        return error
-    if takes_writes and (rejection := service.write_rejection()):
-        argv = registry.unwrap_session(argv)
-        spec = registry.lookup(argv)
-        reserve_bytes = service.reserve.left_bytes(client.reserve_claim)
-        if spec.may_add_data(argv) and not spec.fits_reserve(argv, reserve_bytes):
-            return rejection
+    for check in _availability_checks(spec):
+        if refusal := check(client, spec, argv):
+            return refusal
     return None
 
 
-def _may_have_evicted(client: Client, sha: bytes) -> bool:
-    """Whether a session's client should reconnect, which makes it send its scripts again.
+@cache  # There are only a few hundred specs.
+def _request_checks(spec: CommandSpec) -> Sequence[_Check]:
+    return [each.check for each in _REQUEST_CONDITIONS if each.applies_to(spec)]
 
-    That happens once at most while the cache turns over, so an unknown script still gets NOSCRIPT.
-    """
-    mode, cache = client.session_mode, client.service.scripts.cache
-    if mode is None or cache.evicted_used_at < mode.scripts_added_count:
-        return False
-    return cache.get(sha.lower()) is None
+
+@cache
+def _availability_checks(spec: CommandSpec) -> Sequence[_Check]:
+    return [each.check for each in _AVAILABILITY_CONDITIONS if each.applies_to(spec)]
 
 
 def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -> KVError | None:
@@ -136,8 +239,7 @@ def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -
         if error := check_availability(client, spec, argv):
             return error
     service = client.service
-    takes_writes = service.node.is_leader or client.is_served_by_any_node
-    if not (takes_writes and (rejection := service.write_rejection())):
+    if not (_takes_writes_of(client) and (rejection := service.write_rejection())):
         return None
     argvs = [registry.unwrap_session(argv) for _, argv in commands]
     claim = client.reserve_claim
@@ -161,6 +263,66 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
     except BadRequestError as error:
         return not isinstance(error, SubcommandError)
     return False
+
+
+# ---- Shortcuts, derived from the conditions ----
+
+
+class Shortcut:
+    """Says whether simple commands may skip ``admit``, because every condition would pass them.
+
+    A simple command is a write or a brief read whose admission does not depend on its arguments:
+    see ``simple_request_kind``. Only the event loop uses this class.
+    """
+
+    def __init__(self, service: Service, conditions: Sequence[Condition] = CONDITIONS) -> None:
+        self._service = service
+        self._client_tests = [each.client_passes for each in conditions if each.client_passes]
+        self._node_tests = {
+            kind: [
+                each.node_passes
+                for each in conditions
+                if not each.client_passes and any(map(each.applies_to, _simple_specs(kind)))
+            ]
+            for kind in ("read", "write")
+        }
+        # The answers of ``is_open_for_kind`` since the last ``expire``.
+        self._is_open: dict[str, bool] = {}
+
+    def is_open_for_client(self, client: Client) -> bool:
+        """Whether the client passes all conditions that depend on who it is."""
+        for passes in self._client_tests:  # noqa: SIM110  # ``all`` costs three times as much
+            if not passes(client):
+                return False
+        return True
+
+    def is_open_for_kind(self, kind: str) -> bool:
+        """Whether this node passes all other conditions, for simple reads or for simple writes."""
+        if kind not in self._is_open:
+            self._is_open[kind] = _passes_all(self._node_tests[kind], self._service)
+        return self._is_open[kind]
+
+    def expire(self) -> None:
+        """Forget the cached state of the node. Call it in each iteration that has used the shortcut."""
+        self._is_open = {}
+
+
+def _simple_specs(kind: str) -> Iterable[CommandSpec]:
+    return (spec for spec, its_kind in SIMPLE_KINDS.items() if its_kind == kind)
+
+
+def _passes_all(tests: Iterable[Callable[[Service], bool]], service: Service) -> bool:
+    return all(map(call, tests, repeat(service)))
+
+
+_AVAILABILITY_TESTS: Final = [
+    each.node_passes for each in _AVAILABILITY_CONDITIONS if each.check is not _check_swap_fits_disk
+]
+
+
+def is_fully_available(service: Service) -> bool:
+    """Whether ``check_availability`` would now pass every command other than SWAPDB."""
+    return _passes_all(_AVAILABILITY_TESTS, service)
 
 
 # ---- CLIENT PAUSE ----

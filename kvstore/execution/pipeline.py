@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, cast
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
 from kvstore.errors import KVError, TooLargeError
-from kvstore.execution.admission import admit, check_request
+from kvstore.execution.admission import admit, check_request, is_fully_available
 from kvstore.execution.multi import watch_error
 from kvstore.execution.request import (
     MixedPipeline,
@@ -126,12 +126,9 @@ class _RequestBuilder:
         """``first`` is the spec of the first item."""
         self._client = client
         self._items = items
-        self._may_mix_kinds = _may_mix_kinds(client)
-        # During an upgrade, each command's level has to be checked.
-        level = client.service.store.cluster_level.level
-        self._check = (
-            check_request if self._may_mix_kinds and level >= registry.COMMANDS_LEVEL else admit
-        )
+        is_available = is_fully_available(client.service)
+        self._may_mix_kinds = _may_mix_kinds(client, is_available=is_available)
+        self._check = check_request if is_available else admit
         self._may_inline_transactions = _may_inline_transactions(client)
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._next_spec: CommandSpec | KVError = first
@@ -327,7 +324,7 @@ class _RequestBuilder:
             self._since_script_count += count
 
 
-def _may_mix_kinds(client: Client) -> bool:
+def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
     """Whether commands of different kinds may share a request.
 
     Not for READONLY clients, clients that get pushes or have tracking on, during CLIENT PAUSE, or
@@ -337,7 +334,7 @@ def _may_mix_kinds(client: Client) -> bool:
     service = client.service
     is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
     is_known = service.store.cluster_level.level >= STEPS_LEVEL
-    accepts_writes = service.write_rejection() is None and not service.store.migrated_error
+    accepts_writes = is_available or not (service.write_rejection() or service.store.migrated_error)
     return is_quiet and is_known and accepts_writes and not client.is_readonly
 
 

@@ -24,6 +24,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.store import KeyValueStore
 from kvstore.text.units import format_bytes
 
+SWAP_COMMANDS: Final = ("SWAPDB", "SESSION")  # SESSION may wrap a SWAPDB.
 _DELETIONS: Final = frozenset(("DEL", "DELETE", "UNLINK", "GETDEL", "DELEX", "DELIFEQ"))
 
 
@@ -44,8 +45,7 @@ def rewrite_error(
 
 def is_swap(spec: CommandSpec, argv: Argv) -> bool:
     """Whether an admitted command is SWAPDB, perhaps in a session."""
-    is_candidate = spec.name in ("SWAPDB", "SESSION")
-    return is_candidate and registry.unwrap_session(argv)[0].upper() == b"SWAPDB"
+    return spec.name in SWAP_COMMANDS and registry.unwrap_session(argv)[0].upper() == b"SWAPDB"
 
 
 def _rewritten_bytes(databases: dict[int, Keyspace], commands: Iterable[tuple[int, Argv]]) -> int:

@@ -4,14 +4,15 @@
 same outcome at each call, and the command's function begins with the validation of its arguments
 anyway. What remains for each call is the number of arguments, the length of the keys, and the ACL.
 
-Rule: these tables only skip checks that would pass. Every refusal comes from ``_admit``.
+Rule: the shortcut only skips checks that would pass. Every refusal comes from ``_admit``.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Final
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
@@ -35,18 +36,17 @@ PreadmittedCommands = Mapping[bytes, PreadmittedCommand]  # by name, in upper an
 
 
 def _is_eligible(spec: CommandSpec) -> bool:
-    """Whether scripts may call a command on keys, and only its function inspects the arguments."""
+    """Whether a command is on keys, and only its function inspects the arguments."""
     return (
         spec.name in COMMAND_FUNCTIONS
         and spec.function_validates
         and spec.first_key == 1
-        and spec.flags.isdisjoint({"noscript", "primary"})
+        and "primary" not in spec.flags
         and not (spec.more_keys or spec.subcommands or spec.wait_ms)
     )
 
 
-# For a script that may write, while writes are not rejected.
-READS_AND_WRITES: Final[PreadmittedCommands] = {
+ELIGIBLE: Final[PreadmittedCommands] = {
     name: PreadmittedCommand(
         spec,
         abs(spec.arity),
@@ -57,6 +57,13 @@ READS_AND_WRITES: Final[PreadmittedCommands] = {
     for name, spec in SPECS_BY_NAME.items()
     if _is_eligible(spec)
 }
-READS: Final[PreadmittedCommands] = {
-    name: command for name, command in READS_AND_WRITES.items() if "write" not in command.spec.flags
-}
+
+
+@cache  # There are only a few combinations of conditions.
+def preadmitted_commands(*needs_check: Callable[[CommandSpec], bool]) -> PreadmittedCommands:
+    """Return the eligible commands for which none of these functions demands a check."""
+    return {
+        name: command
+        for name, command in ELIGIBLE.items()
+        if not any(applies_to(command.spec) for applies_to in needs_check)
+    }

@@ -27,6 +27,7 @@ from kvstore.connections.connection import ClientConnection
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import Value
+from kvstore.execution.admission import Shortcut
 from kvstore.execution.executor import Executor
 from kvstore.execution.request import Request
 from kvstore.execution.retrying_runner import PRIMARY_WAIT_S
@@ -142,7 +143,7 @@ def test_reads_between_writes_share_their_entry(
     upgrade makes nobody wait.
     """
     agree_on(node.store, level)
-    assert server.service.allows_fast_path_writes() == (level >= registry.COMMANDS_LEVEL)
+    assert Shortcut(server.service).is_open_for_kind("write") == (level >= registry.COMMANDS_LEVEL)
     pairs = [(f"SET a {n}", "GET a", "GETS a", "INCR a", "TTL a") for n in range(10, 60)]
     sent = requests(*itertools.chain(*pairs), *["GET a"] * 1000, "SET a 1", "GET a")
     before = len(node.entries)

@@ -13,7 +13,7 @@ import pytest
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.scripts import runner
-from kvstore.scripts.preadmitted_commands import READS_AND_WRITES
+from kvstore.scripts.preadmitted_commands import ELIGIBLE
 from kvstore.scripts.runner import ScriptRunner
 from kvstore.scripts.worker_cache_sync import SentRows
 from kvstore.scripts.worker_protocol import ScriptBatchHeader
@@ -76,7 +76,7 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
 def some_calls(rng: random.Random) -> list[Argv]:
     """Some calls of each preadmitted command, many with a mistake."""
     calls: list[Argv] = []
-    for name, command in READS_AND_WRITES.items():
+    for name, command in ELIGIBLE.items():
         if name.upper() not in RANDOM_READS:
             argv = [name, rng.choice(KEYS), *rng.choices(ARGS, k=command.argc_min + 2)]
             if rng.random() < 0.02:
@@ -106,7 +106,7 @@ def test_preadmitted_calls_have_the_replies_writes_and_statistics_of_checked_one
     calls = some_calls(random.Random(repr(conditions)))
 
     found = run_calls(calls, conditions)
-    with patch.multiple(runner, READS={}, READS_AND_WRITES={}):
+    with patch.object(runner, "preadmitted_commands", lambda *_: {}):
         wanted = run_calls(calls, conditions)
 
     assert len(found[0]) == len(calls)
