@@ -91,8 +91,8 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "shared admission of simple commands",
-        "kvstore/connections/batch.py",
-        {"may_skip_admission and self._try_add_simple(": "False and self._try_add_simple("},
+        "kvstore/execution/routing.py",
+        {"may_skip_admission and (request := _take_simple(": "False and (request := _take_simple("},
         [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
     ),
     Heuristic(

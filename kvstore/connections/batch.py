@@ -13,26 +13,18 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from kvstore.client_state.batch_session import precedes_write
-from kvstore.client_state.client import Client
-from kvstore.client_state.client_states import OPEN
-from kvstore.commands.dispatch import parse_commands, simple_request_kind
-from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
-from kvstore.errors import KVError
+from kvstore.connections.connection import RECEIVE_BYTES
 from kvstore.execution import request_stats
-from kvstore.execution.admission import Shortcut, admit
+from kvstore.execution.admission import Shortcut
 from kvstore.execution.engine import Attempt, track_reads
-from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.execution.request import Request
-from kvstore.execution.request_cost import BYTE_S, first_quantum, is_short
+from kvstore.execution.request_cost import is_short
 from kvstore.execution.retrying_runner import final_error
-from kvstore.execution.routing import _can_run_on_loop, _may_begin_request
 from kvstore.execution.timed_out_clients import refuse_if_abandoned
-from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
+from kvstore.protocol.fast_path import FastPathSets
 from kvstore.service.service import Service
-from kvstore.state.transactions import queued_commands_size_bound
 from raft.core.entries import DATA_BYTES_MAX
 from raft.core.errors import AskAgainError
 from raft.core.limits import STEP_ITEM_BYTES_MAX
@@ -71,132 +63,22 @@ class Batch:
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
         self._leader_changes = 0  # the node's count at the last ``start``
-        self.shortcut = Shortcut(service)
+        self.shortcut = Shortcut(service)  # Its cached answers last until the batch starts.
 
     # ---- Collecting requests ----
 
-    def try_add(self, connection: ClientConnection, commands: Sequence[list[bytes]]) -> bool:
-        """Add ``commands``, or else the first request of the connection's ``items``.
+    def add_in_turn(self, request: Request) -> None:
+        """Add a request now if it is short, and otherwise when the fair queue gives it a turn.
 
-        If it returns False, ``commands`` have joined the ``items``.
+        The turn ends just before the request is answered. A blocking command shares nothing with
+        other requests, so it starts at once.
         """
-        client = connection.client
-        client.refresh_user()
-        self.step.schedule()  # also to check anew whether the fast path is open
-        # A closing client's last requests run in order on its own thread.
-        may_join = client.state is OPEN and not self._service.pause.is_active
-        if client.cache is not None and client.cache.mode.no_loop:
-            may_join = False  # NOLOOP needs the client's writes in entries of their own
-        may_skip_admission = (
-            may_join and client.queue is None and self.shortcut.is_open_for_client(client)
-        )
-        is_columnar = type(commands) in FAST_PATH_TYPES
-        if may_skip_admission and is_columnar and self._try_add_fast_path(connection, commands):
-            return True
-        if commands:
-            connection.items += parse_commands([*commands])
-        if may_skip_admission and self._try_add_simple(connection, is_one_recv=bool(commands)):
-            return True
-        return may_join and self._try_add_admitted(connection)
-
-    def _try_add_fast_path(self, connection: ClientConnection, commands: Any) -> bool:
-        """Add ``FastPathCommands``, which stay in their columns."""
-        client, kind = connection.client, commands.kind
-        if len(commands.keys) > REQUEST_COMMANDS_MAX or not self._admits_all(client, kind):
-            return False
-        if client.database and kind == "write":
-            commands = parse_commands([*commands])
-        request = Request(client, commands, kind, connection)
-        connection.transition("begin_batch")
-        if request.size == 1 or is_short(request):
-            self._add(request)
-        else:
-            self._add_in_turn(request)
-        return True
-
-    def _try_add_simple(self, connection: ClientConnection, *, is_one_recv: bool) -> bool:
-        """Add the first quantum of the items if they are simple, with one admission for all.
-
-        ``is_one_recv`` says that they are all the RESP of one recv, and so whole and short.
-        """
-        client = connection.client
-        items: list[Any] = connection.items  # Commands, as far as they are simple
-        kind: Any = simple_request_kind(items[:1])
-        if not kind or len(items) > REQUEST_COMMANDS_MAX or not self._admits_all(client, kind):
-            return False
-        if client.wire_protocol == "lines" and not self._service.node.is_leader:
-            return False
-        if not is_one_recv and connection.has_partial_request:
-            return False
-        count, cost_s = first_quantum(client, items, kind)
-        commands = items[:count]
-        size_bytes = 0 if is_one_recv else queued_commands_size_bound(commands)
-        if size_bytes > STEP_ITEM_BYTES_MAX:
-            return False
-        if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
-            return False  # admission sends it through the log, where its reply is kept
-        if count > 1 and not simple_request_kind(commands):
-            return False
-        if count > 1 and kind == "write" and self._service.blocked_clients.count:
-            pipeline = self._service.blocked_clients.pipeline_splitter(client.database)
-            if any(map(pipeline.must_split_before, commands)):
-                return False  # blocked clients must be served between these commands
-        request = Request(client, commands, kind, connection)
-        request.cost_s, request.size_bytes = cost_s + BYTE_S * size_bytes, size_bytes
-        connection.items = items[count:]
-        connection.transition("begin_batch")
-        if is_short(request):
-            self._add(request)
-        else:
-            self._add_in_turn(request)
-        return True
-
-    def _admits_all(self, client: Client, kind: str) -> bool:
-        """Whether admission would now pass every simple command of this kind."""
-        if kind == "read" and client.allows_stale_reads:
-            return False
-        return self.shortcut.is_open_for_kind(kind)
-
-    def _try_add_admitted(self, connection: ClientConnection) -> bool:
-        """Admit the items' first request, and add it unless it could stall the event loop."""
-        client, items = connection.client, connection.items
-        if not 0 < len(items) <= REQUEST_COMMANDS_MAX or not (
-            self._service.node.is_leader or client.is_served_by_any_node
-        ):
-            return False
-        if not _may_begin_request(client, items):
-            return False
-        first = items[0]
-        spec = admit(client, first)
-        if isinstance(spec, KVError) or isinstance(first, KVError):
-            return False
-        if client.queue is None:
-            request, end = next_request(client, items, 0, spec)
-        elif client.queue.size_bytes <= STEP_ITEM_BYTES_MAX:
-            request, end = connection.executor.exec_request(first), 1
-        else:
-            return False
-        # The client's thread reads a long pipeline in larger pieces, and makes fewer requests of it.
-        if request is None or (end < len(items) and connection.has_partial_request):
-            return False
-        if not _can_run_on_loop(request):
-            return False
-        request.reply_target = connection
-        connection.items = items[end:]
-        connection.transition("begin_batch")
         if request.kind == "wait":
             Attempt([request], partial(_answer, self._service.clock.now_s())).start()
-        elif is_short(request):
-            self._add(request)
-        else:
-            self._add_in_turn(request)
-        return True
-
-    def _add_in_turn(self, request: Request) -> None:
-        """Add a request now, or when its turn has come. The turn ends just before it is answered."""
-        start = partial(self._on_granted, request)
-        if self._fair_queue.try_take(request.client.flow, request.cost_s, start):
-            self._add(request)
+        elif is_short(request) or self._fair_queue.try_take(
+            request.client.flow, request.cost_s, partial(self._on_granted, request)
+        ):
+            self.add(request)
 
     def _on_granted(self, request: Request) -> None:
         """Continues in ``_add_granted``. Any thread."""
@@ -208,9 +90,10 @@ class Batch:
             request = self._granted.popleft()
             is_same_leader = request.client.last_request.leader_changes == self._leader_changes
             if _may_go_on(request, is_same_leader=is_same_leader):
-                self._add(request)
+                self.add(request)
 
-    def _add(self, request: Request) -> None:
+    def add(self, request: Request) -> None:
+        """Add a read, write or script that needs no turn, or has got its turn."""
         if request.kind == "read":
             self._add_read(request)
         elif request.kind == "write":

@@ -462,8 +462,7 @@ class ClientConnection:
     def read(
         self,
         receiver: SocketReader,
-        add_to_batch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
-        run_local: Callable[[ClientConnection], bool],
+        dispatch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
     ) -> bool:
         """Read from the socket and route the requests. Returns False if the event loop must let go."""
         if self.state is RETURNED:
@@ -502,8 +501,7 @@ class ClientConnection:
         if self.state is not IDLE or self._at_eof or parser.broken or parser.is_paused:
             self.items += commands
             return False
-        # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
-        return add_to_batch(self, commands) or run_local(self)
+        return dispatch(self, commands)  # Continues in ``ClientReader._dispatch``.
 
     def _postpone(self, data: bytes, cost_s: float) -> bool:
         """Keep an input for a later iteration. False: it follows a request, so the thread gets it."""
@@ -543,13 +541,6 @@ class ClientConnection:
 
         Raises BarrierNeededError.
         """
-        client = self.client
-        if client.output_buffer is not None or client.cache is not None:
-            return b""  # its replies must be ordered with its pushes
-        if client.state is not OPEN:
-            return b""
-        if self._parser.has_partial or len(self.items) > REQUEST_COMMANDS_MAX:
-            return b""  # a long pipeline
         replies = self.executor.execute_on_loop(self.items)
         del self.items[: len(replies)]
         return b"".join(replies)

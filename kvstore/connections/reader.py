@@ -1,13 +1,8 @@
 """``ClientReader``: the event loop's side of all client connections.
 
-It reads the socket of each client whose thread is asleep, and takes the received commands in order:
-
-1. A request for the store joins a batch (``kvstore/connections/batch.py``).
-2. A command that can't block, such as PING, PUBLISH or a step of a transaction, runs at once
-   (``Executor.execute_on_loop``). The flag ``on_loop`` of its spec says so.
-3. AUTH, and EXEC after WATCH, first pass a barrier (``kvstore/service/barriers.py``). Then 1 or 2
-   follows.
-4. Anything else goes to the client's thread, with the commands after it.
+It reads the socket of each client whose thread is asleep, asks ``choose_route``
+(``kvstore/execution/routing.py``) how the next request is to run, and sends it that way. AUTH, and
+EXEC after WATCH, first wait for a barrier (``kvstore/service/barriers.py``), and are then routed again.
 
 Parsing precedes the fair queue, so it has a bound of its own: an iteration parses one quantum of long
 inputs. The others are postponed, in the order of their arrival, and short inputs go ahead of them.
@@ -19,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -27,6 +22,7 @@ from kvstore.connections.batch import Batch
 from kvstore.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.connections.tls_handshakes import TlsHandshakes
 from kvstore.execution.request_cost import SHORT_S
+from kvstore.execution.routing import FAST_PATH, LOCAL, choose_route
 from kvstore.overload.client_pacers import ClientPacers
 from kvstore.service.barriers import Barrier, BarrierNeededError
 from kvstore.service.service import Service
@@ -139,7 +135,7 @@ class ClientReader:
 
     def _on_readable(self, connection: ClientConnection) -> None:
         try:
-            if connection.read(self._receiver, self._batch.try_add, self._try_run_local):
+            if connection.read(self._receiver, self._dispatch):
                 return
         except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
             connection.leave_loop(error)
@@ -155,7 +151,7 @@ class ClientReader:
             # After a failover, the client's thread decides whether the rest may still run.
             is_same_leader = client.last_request.leader_changes == self._leader_changes
             may_run = is_same_leader and not client.is_closing
-            if may_run and (self._batch.try_add(connection, ()) or self._try_run_local(connection)):
+            if may_run and self._dispatch(connection, ()):
                 return
         except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
             connection.leave_loop(error)
@@ -167,6 +163,21 @@ class ClientReader:
     @property
     def _leader_changes(self) -> int:
         return self._service.node.internal.leader_changes
+
+    def _dispatch(self, connection: ClientConnection, received: Sequence[list[bytes]]) -> bool:
+        """Send the connection's next request along its route. Returns False if that is its thread."""
+        batch = self._batch
+        # Schedule the batch for every route, because starting it also expires the shortcut's cache.
+        batch.step.schedule()
+        route, request = choose_route(connection, received, batch.shortcut)
+        if request is None:
+            return route is LOCAL and self._try_run_local(connection)
+        connection.transition("begin_batch")
+        if route is FAST_PATH and request.size == 1:
+            batch.add(request)  # One GET or SET is always short, so its cost needs no estimate.
+        else:
+            batch.add_in_turn(request)
+        return True
 
     def _try_run_local(self, connection: ClientConnection) -> bool:
         """Answer the connection's next commands if they can't block. False: its thread must run them."""

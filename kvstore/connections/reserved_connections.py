@@ -160,18 +160,17 @@ class ReservedConnection(ClientConnection):
     def read(
         self,
         receiver: SocketReader,
-        add_to_batch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
-        run_local: Callable[[ClientConnection], bool],
+        dispatch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
     ) -> bool:
         """Like ``ClientConnection.read``, but the event loop leaves all commands to the client thread."""
         if self._may_run_on_loop:
-            return super().read(receiver, add_to_batch, run_local)
+            return super().read(receiver, dispatch)
 
         def keep(_: ClientConnection, commands: Sequence[list[bytes]]) -> bool:
             self.items += commands
             return False
 
-        return super().read(receiver, keep, lambda _: False)
+        return super().read(receiver, keep)
 
     def _answer(self, items: Sequence[ParsedRequest]) -> None:
         slot = self._slot

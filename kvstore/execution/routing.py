@@ -1,21 +1,201 @@
-"""Chooses the route of a request."""
+"""Decides which route a client's next request takes: see ``choose_route``.
+
+This is the counterpart of ``processCommand`` in Redis. It runs on the event loop (thread
+``raft-loop``), which serves all clients and peers and must never block. ``ClientReader``
+(``kvstore/connections/reader.py``) calls it, and sends the request on its way.
+
+The route only affects speed. Every route gives the same reply, which ``tests/request_paths`` checks.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum, auto
+from typing import Any, Protocol
 
+from kvstore.client_state.batch_session import precedes_write
 from kvstore.client_state.client import Client
+from kvstore.client_state.client_states import OPEN
+from kvstore.commands.dispatch import parse_commands, simple_request_kind
+from kvstore.errors import KVError
+from kvstore.execution.admission import Shortcut, admit, is_paused
 from kvstore.execution.engine import clock_entry_for
-from kvstore.execution.request import Request
+from kvstore.execution.executor import Executor
+from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX, next_request
+from kvstore.execution.request import ReplyTarget, Request
+from kvstore.execution.request_cost import BYTE_S, first_quantum
 from kvstore.execution.retrying_runner import BLOCKING_ARGS_MAX
 from kvstore.protocol.command import Command
+from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.state.transactions import queued_commands_size_bound
 from raft.core.limits import STEP_ITEM_BYTES_MAX
 
 
-def _may_begin_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
-    """Whether the first item may be, or begin, a request for the store. Spares others a second admission."""
+class Route(Enum):
+    """The ways to execute a request, from the cheapest to the most general.
+
+    On the first three, the request joins the event loop's batch (``kvstore/connections/batch.py``).
+    """
+
+    # Only ``SET key value``, or only ``GET key``. They skip admission, and are executed in bulk.
+    FAST_PATH = auto()
+    # Other writes, or brief reads, that skip admission.
+    SIMPLE = auto()
+    # Any other request for the store that is quick enough for the event loop, after full admission.
+    ADMITTED = auto()
+    # The event loop answers at once: a command such as PING, a command queued by MULTI, or an error.
+    LOCAL = auto()
+    # The client's own thread executes the request, because it may be slow or may have to wait.
+    THREAD = auto()
+
+
+# Enum attribute access is five times slower in Python 3.11, and each request reads these.
+FAST_PATH, SIMPLE, ADMITTED, LOCAL, THREAD = Route
+
+
+class Connection(ReplyTarget, Protocol):
+    """What routing needs of a ``ClientConnection``."""
+
+    client: Client
+    executor: Executor
+    items: list[ParsedRequest]  # The commands that were received and have not run yet.
+
+    @property
+    def has_partial_request(self) -> bool: ...
+
+
+def choose_route(
+    connection: Connection, received: Sequence[list[bytes]], shortcut: Shortcut
+) -> tuple[Route, Request | None]:
+    """Return the route of the connection's next request, and the request if it joins the batch.
+
+    ``received`` holds the commands that have just arrived. If it is empty, the next request begins
+    with the first of ``connection.items``. Afterwards ``connection.items`` holds all commands that
+    are not in the returned request.
+    """
+    client = connection.client
+    client.refresh_user()
+
+    # The last requests of a closing client run in order on its thread, and a paused client waits
+    # there. CLIENT TRACKING NOLOOP needs the client's writes in log entries of their own.
+    may_batch = (
+        client.state is OPEN
+        and not client.service.pause.is_active
+        and (client.cache is None or not client.cache.mode.no_loop)
+    )
+    # Between MULTI and EXEC, commands are queued instead of executed.
+    may_skip_admission = may_batch and client.queue is None and shortcut.is_open_for_client(client)
+
+    is_columnar = type(received) in FAST_PATH_TYPES
+    if (
+        may_skip_admission
+        and is_columnar
+        and (request := _fast_path(connection, received, shortcut))
+    ):
+        return FAST_PATH, request
+
+    if received:
+        connection.items += parse_commands([*received])
+    if not 0 < len(connection.items) <= REQUEST_COMMANDS_MAX:
+        return THREAD, None
+    if may_skip_admission and (request := _take_simple(connection, shortcut, bool(received))):
+        return SIMPLE, request
+    if may_batch and (request := _take_admitted(connection)):
+        return ADMITTED, request
+    if _can_answer_at_once(connection):
+        return LOCAL, None
+    return THREAD, None
+
+
+# ---- FAST_PATH and SIMPLE ----
+
+
+def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Request | None:
+    """Return a request for all of these ``FastPathCommands``, or None if they need another route."""
+    client, kind = connection.client, commands.kind
+    if len(commands.keys) > REQUEST_COMMANDS_MAX or not shortcut.is_open_for_kind(kind):
+        return None
+    if client.is_readonly and kind == "read" and client.allows_stale_reads:
+        return None  # A batch of reads always waits for a read barrier.
+    if client.database and kind == "write":
+        # Columnar SETs go into the log as they arrived, which leaves no room for a database number.
+        commands = parse_commands([*commands])
+    return Request(client, commands, kind, connection)
+
+
+def _take_simple(connection: Connection, shortcut: Shortcut, is_one_recv: bool) -> Request | None:
+    """Take one fair-queue quantum of commands from ``connection.items``, if they are all simple.
+
+    ``is_one_recv`` says that the items came from a single recv, so they are complete and small.
+    """
+    client, service = connection.client, connection.client.service
+    items: list[Any] = connection.items  # Those that are simple are ``Command`` objects.
+    kind: Any = simple_request_kind(items[:1])
+    if not (kind and shortcut.is_open_for_kind(kind)):
+        return None
+    if client.is_readonly and kind == "read" and client.allows_stale_reads:
+        return None  # A batch of reads always waits for a read barrier.
+    if client.wire_protocol == "lines" and not service.node.is_leader:
+        return None  # A plain-text client must be redirected to the primary.
+    if not is_one_recv and connection.has_partial_request:
+        return None
+    count, cost_s = first_quantum(client, items, kind)
+    commands = items[:count]
+    size_bytes = 0 if is_one_recv else queued_commands_size_bound(commands)
+    if size_bytes > STEP_ITEM_BYTES_MAX:
+        return None
+    if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
+        return (
+            None  # Admission sends this read through the log, so that the session keeps its reply.
+        )
+    if count > 1 and not simple_request_kind(commands):
+        return None
+    if count > 1 and kind == "write" and service.blocked_clients.count:
+        pipeline = service.blocked_clients.pipeline_splitter(client.database)
+        if any(map(pipeline.must_split_before, commands)):
+            return None  # Blocked clients must be served between these commands.
+    request = Request(client, commands, kind, connection)
+    request.cost_s, request.size_bytes = cost_s + BYTE_S * size_bytes, size_bytes
+    connection.items = items[count:]
+    return request
+
+
+# ---- ADMITTED ----
+
+
+def _take_admitted(connection: Connection) -> Request | None:
+    """Admit the first request in ``connection.items``, and take it if the event loop can run it."""
+    client, items = connection.client, connection.items
+    if not (client.service.node.is_leader or client.is_served_by_any_node):
+        return None
+    if not _may_begin_store_request(client, items):
+        return None
+    first = items[0]
+    spec = admit(client, first)
+    if isinstance(spec, KVError) or isinstance(first, KVError):
+        return None
+    if client.queue is None:
+        request, end = next_request(client, items, 0, spec)
+    elif client.queue.size_bytes <= STEP_ITEM_BYTES_MAX:
+        request, end = connection.executor.exec_request(first), 1
+    else:
+        return None
+    # The client's thread reads a long pipeline in larger pieces, and so makes fewer requests of it.
+    if request is None or (end < len(items) and connection.has_partial_request):
+        return None
+    if not _fits_in_batch(request):
+        return None
+    request.reply_target = connection
+    connection.items = items[end:]
+    return request
+
+
+def _may_begin_store_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
+    """Whether the first item could begin a request for the store.
+
+    This cheap test saves commands such as PING from being admitted twice.
+    """
     first = items[0]
     if type(first) is not Command:
         return False
@@ -27,8 +207,8 @@ def _may_begin_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
     return "on_loop" not in spec.flags or (spec.name == "MULTI" and len(items) > 2)
 
 
-def _can_run_on_loop(request: Request) -> bool:
-    """Whether the request is quick enough for the event loop. Otherwise the client's thread runs it."""
+def _fits_in_batch(request: Request) -> bool:
+    """Whether the event loop can run the request without stalling. Sets the size of a write."""
     client = request.client
     if request.calls_count:
         return False
@@ -39,7 +219,8 @@ def _can_run_on_loop(request: Request) -> bool:
         if request.size_bytes > STEP_ITEM_BYTES_MAX:
             return False
     match request.kind:
-        case "wait":  # a tracking client may get invalidations while it is blocked
+        case "wait":
+            # A client with tracking on may get invalidations while it is blocked.
             is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
             return is_short and client.wire_protocol == "resp" and client.cache is None
         case "script":
@@ -47,3 +228,26 @@ def _can_run_on_loop(request: Request) -> bool:
         case "read":
             return not (client.allows_stale_reads or request.has_long_read)
     return not clock_entry_for(request)
+
+
+# ---- LOCAL ----
+
+
+def _can_answer_at_once(connection: Connection) -> bool:
+    """Whether the event loop can answer the first of ``connection.items`` without the store.
+
+    A handler can still find out that it has to wait. It then raises WouldBlockError before it has
+    any effect, and the command takes the route THREAD after all.
+    """
+    client, first = connection.client, connection.items[0]
+    if client.output_buffer is not None or client.cache is not None:
+        return False  # The client's replies must stay in order with its push messages.
+    if client.state is not OPEN or connection.has_partial_request:
+        return False
+    if client.service.pause.is_active and is_paused(client, first):
+        return False
+    if client.queue is not None or type(first) is not Command or first.spec.runs_on_loop(first):
+        return True
+    # Rejecting a command never blocks, whatever the command is.
+    spec = admit(client, first)
+    return isinstance(spec, KVError) or spec.runs_on_loop(first)

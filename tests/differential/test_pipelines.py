@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.connections import batch
-from kvstore.execution import pipeline
+from kvstore.execution import pipeline, routing
 from kvstore.execution.request_cost import SHORT_S
 from kvstore.overload.fair_queue import FairQueue
 from kvstore.testing import Cluster
@@ -48,7 +47,7 @@ def test_pipelines_when_they_are_cut_often_are_answered_as_their_requests_one_by
         ("COMMANDS_BETWEEN_SCRIPTS_MAX", 3),
     ):
         monkeypatch.setattr(pipeline, name, limit)
-    monkeypatch.setattr(batch, "REQUEST_COMMANDS_MAX", 9)
+    monkeypatch.setattr(routing, "REQUEST_COMMANDS_MAX", 9)
     for seed in range(300, 320):
         assert not (found := compare(seed, ours, ours)), found
 

@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.connections import batch
 from kvstore.connections.listener import TCPServer
+from kvstore.execution import routing
 from kvstore.protocol.resp import encode_request
 from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM
@@ -389,9 +390,9 @@ def test_write_on_a_clients_thread_is_bound_to_the_term_only_for_a_plain_text_cl
 ) -> None:
     """The leadership may end between that thread's check and its proposal."""
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr(server.reader._batch, "_admits_all", lambda *_: False)
+    monkeypatch.setattr(server.reader._batch.shortcut, "is_open_for_kind", lambda *_: False)
     monkeypatch.setattr(node._core, "term", 1)
-    monkeypatch.setattr(batch, "_can_run_on_loop", lambda _: False)
+    monkeypatch.setattr(routing, "_fits_in_batch", lambda _: False)
     monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
 
     for request in b"SET a 1\n", encode_request([b"SET", b"a", b"2"]):

@@ -31,6 +31,7 @@ from kvstore.execution.admission import Shortcut
 from kvstore.execution.executor import Executor
 from kvstore.execution.request import Request
 from kvstore.execution.retrying_runner import PRIMARY_WAIT_S
+from kvstore.execution.routing import choose_route
 from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
@@ -455,13 +456,20 @@ def clients(server: TCPServer) -> Iterator[list[tuple[ClientConnection, socket.s
 CLIENT_COMMANDS = [["INCR n", "SET a x", "INCR a"], ["INCR n", "GETDEL a"]]
 
 
+def add(batch: Batch, connection: ClientConnection, commands: Sequence[list[bytes]]) -> None:
+    _, request = choose_route(connection, commands, batch.shortcut)
+    assert request is not None
+    connection.transition("begin_batch")
+    batch.add_in_turn(request)
+
+
 def start(
     service: Service, clients: Sequence[tuple[ClientConnection, socket.socket]]
 ) -> list[tuple[ClientConnection, socket.socket]]:
     """Let each client write its commands, all in one batch."""
     batch = Batch(service)
     for (connection, _), lines in zip(clients, CLIENT_COMMANDS, strict=True):
-        assert batch.try_add(connection, [line.encode().split() for line in lines])
+        add(batch, connection, [line.encode().split() for line in lines])
     batch.start()
     return [*clients]
 
@@ -509,12 +517,12 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
     waiting = Mock(has_pops_in_flight=True)
     with monkeypatch.context() as patch:
         patch.setattr(service, "blocked_clients", waiting)
-        assert batch.try_add(early, [[b"GET", b"a"]])
+        add(batch, early, [[b"GET", b"a"]])
     client = RawClient(server)
     client.send_lines("ACL SETUSER default -keys")
     client.expect("+OK")
 
-    assert batch.try_add(late, [[b"GET", b"a"]])
+    add(batch, late, [[b"GET", b"a"]])
     _, begin = waiting.call_after_pops.call_args.args
     begin()
     batch.start()
@@ -539,8 +547,8 @@ def test_read_when_users_change_while_it_is_checked_then_admitted_again(
         client.expect("+OK")
         return "read"
 
-    monkeypatch.setattr("kvstore.connections.batch.simple_request_kind", check)
-    assert batch.try_add(clients[0][0], [[b"GET", b"a"]])
+    monkeypatch.setattr("kvstore.execution.routing.simple_request_kind", check)
+    add(batch, clients[0][0], [[b"GET", b"a"]])
     batch.start()
 
     assert clients[0][0].state is ConnectionState.RETURNED
