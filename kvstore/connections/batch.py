@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.connections.connection import RECEIVE_BYTES
 from kvstore.execution import request_stats
 from kvstore.execution.admission import Shortcut
-from kvstore.execution.engine import Attempt, track_reads
+from kvstore.execution.engine import BatchAttempt, track_reads
 from kvstore.execution.request import Request
 from kvstore.execution.request_cost import is_short
 from kvstore.execution.retrying_runner import final_error
@@ -74,7 +74,7 @@ class Batch:
         other requests, so it starts at once.
         """
         if request.kind == "wait":
-            Attempt([request], partial(_answer, self._service.clock.now_s())).start()
+            BatchAttempt([request], partial(_answer, self._service.clock.now_s())).start()
         elif is_short(request) or self._fair_queue.try_take(
             request.client.flow, request.cost_s, partial(self._on_granted, request)
         ):
@@ -151,7 +151,7 @@ class Batch:
         while self._scripts:
             count = _fitting_count(self._scripts)
             scripts, self._scripts = self._scripts[:count], self._scripts[count:]
-            Attempt(scripts, partial(_answer, now_s)).start()
+            BatchAttempt(scripts, partial(_answer, now_s)).start()
         if next_s < self.step.timer.when_s:
             self.step.timer.reschedule(next_s)
 
@@ -162,7 +162,7 @@ class Batch:
             return due_s
         self._reads_in_flight[forward_to_leader] = now_s
         on_done = partial(self._on_reads_done, forward_to_leader, now_s)
-        Attempt(self._reads.pop(forward_to_leader), on_done).start()
+        BatchAttempt(self._reads.pop(forward_to_leader), on_done).start()
         return math.inf
 
     def _start_writes(self, ack_before_apply: bool, now_s: float) -> float:
@@ -177,7 +177,7 @@ class Batch:
         count = _fitting_count(writes)
         if rest := writes[count:]:
             self._writes[ack_before_apply] = rest
-        Attempt(writes[:count], partial(self._on_writes_done, ack_before_apply, now_s)).start()
+        BatchAttempt(writes[:count], partial(self._on_writes_done, ack_before_apply, now_s)).start()
         if self._service.blocked_clients.count:
             self._service.blocked_clients.start_early_pops(
                 [*request.commands_with_databases()]

@@ -9,10 +9,11 @@ steps (``retrying_runner.py``, which also has the rules for another attempt).
 from __future__ import annotations
 
 import operator
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import ClassVar, Final
 
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
@@ -37,34 +38,34 @@ _size_of: Final = operator.attrgetter("size")
 _acl_revision_of: Final = operator.attrgetter("acl_revision")
 
 
-class Attempt:
-    """One attempt at requests of the same kind, which share a proposal or a read barrier."""
+class Attempt(ABC):
+    """One attempt to execute requests of the same kind, which share a proposal or a read barrier.
 
-    __slots__ = ("_is_batched", "_on_done", "_requests", "_run", "_service")
+    ``BatchAttempt`` and ``ThreadAttempt`` add what depends on the thread that runs it.
+    """
+
+    __slots__ = ("_on_done", "_requests", "_run", "_service")
+    _is_on_loop: ClassVar[bool]
 
     def __init__(
         self,
         requests: list[Request],
         on_done: Callable[[Sequence[Request], int], None],
-        *,
-        run_on_thread: Callable[..., None] | None = None,
+        run: Callable[..., None] = operator.call,
     ) -> None:
-        """``on_done`` gets requests that have their results or a ``failure``, and their log index.
+        """``on_done`` gets the requests, each with its results or a ``failure``, and their log index.
 
-        ``run_on_thread(step, *args)`` hands each later step to the client's thread. A batch has
-        none, and its steps run at once.
+        ``run(step, *args)`` runs each step that follows a callback. The default runs it at once.
         """
-        self._requests, self._on_done = requests, on_done
-        self._run: Callable[..., None] = run_on_thread or operator.call
+        self._requests, self._on_done, self._run = requests, on_done, run
         self._service = requests[0].client.service
-        self._is_batched = run_on_thread is None
 
     def start(self) -> None:
         match self._requests[0].kind:
             case "write":
                 gate = self._service.scripts.gate
                 if not (gate.is_closed and gate.defer_if_closed(self._on_gate_opened)):
-                    self._propose(must_check_role=not self._is_batched)
+                    self._start_writes()
             case "read":
                 self._request_barrier()
             case "script":
@@ -79,58 +80,51 @@ class Attempt:
 
     # ---- Writes ----
 
+    @abstractmethod
+    def _start_writes(self) -> None:
+        """Call ``_propose`` for writes that no running script holds back."""
+
+    @abstractmethod
+    def _prepare_proposal(self) -> tuple[int | None, bytes]:
+        """Return the ACL revision and the user name that the store checks when it applies the entry."""
+
+    @abstractmethod
+    def _on_applied(self, pending: PendingRequest) -> None:
+        """Finish the attempt with the outcome of its proposal."""
+
     def _on_gate_opened(self) -> None:
         self._run(partial(self._propose, must_check_role=True))
 
     def _propose(self, *, must_check_role: bool) -> None:
-        """Propose the writes, sorting the requests into log order. Continues in ``_on_applied``.
+        """Propose the writes. Continues in ``_on_applied``.
 
-        Only the primary serves some clients. A batch that starts at once has checked that itself.
+        With ``must_check_role``, the writes of a client that only the primary serves fail at a
+        secondary, instead of being forwarded.
         """
-        requests, first, node = self._requests, self._requests[0], self._service.node
-        writes: list[Write] = []
-        sets: list[FastPathSets] = []
-        tagged_sets: list[tuple[BatchTag, FastPathSets]] = []
-        for request in requests:
-            if type(request.argvs) is not FastPathSets:
-                writes += request.log_commands()
-            elif request.tags and (tag := request.tags[0]):
-                tagged_sets.append((tag, request.argvs))
-            else:
-                sets.append(request.argvs)
-        if tagged_sets or (sets and writes):
-            requests.sort(key=lambda r: bool(r.tags) if type(r.argvs) is FastPathSets else 2)
-        # An element that was popped before a pause must reach its client.
-        is_exempt = type(first) is PopAck and not self._is_batched
+        requests, node = self._requests, self._service.node
+        ack_before_apply = requests[0].ack_before_apply
+        sets, tagged_sets, writes = _sort_into_log_order(requests)
         only_in_term = 0
         try:
             if must_check_role and not all(r.client.is_served_by_any_node for r in requests):
-                only_in_term = node.term  # the leadership may end right after the check
+                only_in_term = node.term  # The leadership may end right after the check.
                 node.check_leading()
-            # A batch takes no request that needs a clock entry.
-            if not self._is_batched and (clock := clock_entry_for(first)):
-                with suppress(RaftError):  # the write itself will meet the same error
-                    node.propose_later(clock, lambda _: None)
+            acl_revision, user = self._prepare_proposal()
             self._service.proposer.propose_later(
                 writes,
                 partial(self._run, self._on_applied),
                 sets=sets,
                 tagged_sets=tagged_sets,
-                ack_before_apply=first.ack_before_apply,
-                acl_revision=None if is_exempt else min(map(_acl_revision_of, requests)),
-                # A batch has many users. If it is refused, each client's thread tries again.
-                user=b"" if self._is_batched else first.client.user_name,
+                ack_before_apply=ack_before_apply,
+                acl_revision=acl_revision,
+                user=user,
                 only_in_term=only_in_term,
             )
         except RaftError as error:
             self._fail(error)
 
-    def _on_applied(self, pending: PendingRequest) -> None:
-        # Raft has done a batch's waiting, so other errors are its results. A thread may retry them.
-        is_refused = isinstance(pending.error, (AskAgainError, OutdatedError))
-        if pending.error is not None and (is_refused or not self._is_batched):
-            self._fail(pending.error)
-            return
+    def _distribute_results(self, pending: PendingRequest) -> None:
+        """Give each request its share of the proposal's results."""
         results = write_results(pending, sum(map(_size_of, self._requests)))
         are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
         begin = 0
@@ -145,10 +139,6 @@ class Attempt:
             else:
                 request.set_results(found)
             request.client.record_proposal(pending)
-        if not self._is_batched and (cache := self._requests[0].client.cache) is not None:
-            own = range(pending.last_index - len(pending.commands) + 1, pending.last_index + 1)
-            self._service.feeds.tracking.skip_own_writes(cache, own)
-        self._on_done(self._requests, pending.last_index)
 
     # ---- Reads ----
 
@@ -170,7 +160,7 @@ class Attempt:
     def _read(self, barrier: PendingRequest | None) -> None:
         if barrier is not None and barrier.error is not None:
             self._fail(barrier.error)
-        elif error := execute_reads(self._requests, barrier, is_on_loop=self._is_batched):
+        elif error := execute_reads(self._requests, barrier, is_on_loop=self._is_on_loop):
             self._fail(error)
         else:
             self._on_done(self._requests, 0)
@@ -248,6 +238,86 @@ class Attempt:
             client.delivery = blocked.delivery
             request.set_results([result])
         self._on_done(self._requests, last_index)
+
+
+class BatchAttempt(Attempt):
+    """The event loop's attempt for the requests of many clients."""
+
+    __slots__ = ()
+    _is_on_loop = True
+
+    def _start_writes(self) -> None:
+        # The batch has just checked that this node serves all of these clients.
+        self._propose(must_check_role=False)
+
+    def _prepare_proposal(self) -> tuple[int | None, bytes]:
+        # A batch has many users, so it names none. If the store refuses the batch because some user
+        # has changed, each client's thread tries again.
+        return min(map(_acl_revision_of, self._requests)), b""
+
+    def _on_applied(self, pending: PendingRequest) -> None:
+        # Raft has already waited for a primary, so any other error is final and becomes the reply.
+        if isinstance(pending.error, (AskAgainError, OutdatedError)):
+            self._fail(pending.error)
+        else:
+            self._distribute_results(pending)
+            self._on_done(self._requests, pending.last_index)
+
+
+class ThreadAttempt(Attempt):
+    """The attempt of a client's own thread for one request. ``RequestRunner`` may retry it."""
+
+    __slots__ = ()
+    _is_on_loop = False
+
+    def _start_writes(self) -> None:
+        self._propose(must_check_role=True)
+
+    def _prepare_proposal(self) -> tuple[int | None, bytes]:
+        """Also propose the clock entry that a write with an expiry in Unix time may need first."""
+        (request,) = self._requests
+        if clock := clock_entry_for(request):
+            with suppress(RaftError):  # The write itself will meet the same error.
+                self._service.node.propose_later(clock, lambda _: None)
+        # Nothing may refuse an acknowledgment: an element popped before a pause must reach its client.
+        acl_revision = None if type(request) is PopAck else request.acl_revision
+        return acl_revision, request.client.user_name
+
+    def _on_applied(self, pending: PendingRequest) -> None:
+        if pending.error is not None:
+            self._fail(pending.error)
+            return
+        self._distribute_results(pending)
+        if (cache := self._requests[0].client.cache) is not None:
+            own = range(pending.last_index - len(pending.commands) + 1, pending.last_index + 1)
+            self._service.feeds.tracking.skip_own_writes(cache, own)
+        self._on_done(self._requests, pending.last_index)
+
+
+def _sort_into_log_order(
+    requests: list[Request],
+) -> tuple[list[FastPathSets], list[tuple[BatchTag, FastPathSets]], list[Write]]:
+    """Return the fast-path SETs, those of batch sessions with their tags, and all other writes.
+
+    The proposer logs the three groups in this order, and the results come back in log order. So
+    ``requests`` is sorted the same way, in place.
+    """
+    sets: list[FastPathSets] = []
+    tagged_sets: list[tuple[BatchTag, FastPathSets]] = []
+    writes: list[Write] = []
+    set_requests, tagged_requests, other_requests = [], [], []
+    for request in requests:
+        if type(request.argvs) is not FastPathSets:
+            writes += request.log_commands()
+            other_requests.append(request)
+        elif request.tags and (tag := request.tags[0]):
+            tagged_sets.append((tag, request.argvs))
+            tagged_requests.append(request)
+        else:
+            sets.append(request.argvs)
+            set_requests.append(request)
+    requests[:] = set_requests + tagged_requests + other_requests
+    return sets, tagged_sets, writes
 
 
 def requeue_unsent(client: Client) -> None:

@@ -29,7 +29,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.execution import admission, request_stats
-from kvstore.execution.engine import Attempt, track_reads
+from kvstore.execution.engine import ThreadAttempt, track_reads
 from kvstore.execution.reads import ReadAgainError
 from kvstore.execution.request import Request, Transaction
 from kvstore.execution.request_cost import is_short
@@ -172,7 +172,7 @@ class RequestRunner:
             steps.put(partial(step, *args))
 
         kind = request.kind
-        attempt = Attempt([request], lambda *outcome: done.append(outcome), run_on_thread=run)
+        attempt = ThreadAttempt([request], lambda *outcome: done.append(outcome), run)
         if kind == "wait" and not (client.is_served_by_any_node or request.is_local):
             self._node.check_leading()
         if kind == "read" and not request.is_local:
