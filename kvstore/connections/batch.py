@@ -40,6 +40,26 @@ DISTANT_LATE_S: Final = 0.003
 EARLY_POP_COMMANDS_MAX: Final = 16
 
 
+class _Queue:
+    """Requests that can share one proposal or one read barrier, and are waiting to be submitted."""
+
+    __slots__ = ("in_flight_since_s", "requests")
+
+    def __init__(self) -> None:
+        self.requests: list[Request] = []
+        # When requests from this queue were last submitted; minus infinity once those are done.
+        self.in_flight_since_s = -math.inf
+
+    def take_all(self) -> list[Request]:
+        taken, self.requests = self.requests, []
+        return taken
+
+    def end_flight(self, began_s: float) -> None:
+        """Note that the requests submitted at ``began_s`` are done. Later ones may be in flight."""
+        if self.in_flight_since_s == began_s:
+            self.in_flight_since_s = -math.inf
+
+
 class Batch:
     """Collects requests from many clients and submits them together.
 
@@ -50,13 +70,12 @@ class Batch:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._is_async = service.settings.replication == "async"
-        # Keyed by ``ack_before_apply``, which decides when they are answered.
-        self._writes: dict[bool, list[Request]] = {}
-        # Keyed by whether a secondary may answer them.
-        self._reads: dict[bool, list[Request]] = {}
-        # For the keys of ``_writes`` and ``_reads`` with a batch in flight: when the last one began.
-        self._writes_in_flight: dict[bool, float] = {}
-        self._reads_in_flight: dict[bool, float] = {}
+        # A secondary refuses the first kind of read, and answers the second.
+        self._primary_only_reads, self._any_node_reads = _Queue(), _Queue()
+        # With asynchronous replication, the second kind of write is answered before it is applied.
+        self._writes, self._early_ack_writes = _Queue(), _Queue()
+        self._read_queues = self._primary_only_reads, self._any_node_reads
+        self._write_queues = self._writes, self._early_ack_writes
         self._scripts: list[Request] = []
         self._fair_queue = service.fair_queue
         # The requests that have waited for their turn, and now have it. Any thread may append.
@@ -105,8 +124,11 @@ class Batch:
     def _add_write(self, request: Request) -> None:
         if request.client.cache is not None:
             track_reads(request)
-        request.ack_before_apply = self._is_async and request.can_ack_before_apply()
-        self._writes.setdefault(request.ack_before_apply, []).append(request)
+        if self._is_async and request.can_ack_before_apply():
+            request.ack_before_apply = True
+            self._early_ack_writes.requests.append(request)
+        else:
+            self._writes.requests.append(request)
 
     def _add_read(self, request: Request) -> None:
         """Queue a read, after any blocked clients that are being served from its keys."""
@@ -125,8 +147,10 @@ class Batch:
         client = request.client
         if client.cache is not None:
             track_reads(request)
-        forward_to_leader = client.is_readonly or client.is_served_by_any_node
-        self._reads.setdefault(forward_to_leader, []).append(request)
+        if client.is_readonly or client.is_served_by_any_node:
+            self._any_node_reads.requests.append(request)
+        else:
+            self._primary_only_reads.requests.append(request)
 
     # ---- Submitting requests ----
 
@@ -138,16 +162,18 @@ class Batch:
         self.shortcut.expire()
         leader_changes = self._service.node.internal.leader_changes
         if self._leader_changes != leader_changes:
-            for ack_before_apply in [*self._writes]:
-                self._requeue_writes(self._writes.pop(ack_before_apply))
+            for queue in self._write_queues:
+                _requeue_writes(queue, queue.take_all())
         self._leader_changes = leader_changes
         if self._granted:
             self._add_granted()
         now_s, next_s = self._service.clock.now_s(), math.inf
-        for forward_to_leader in [*self._reads]:
-            next_s = min(next_s, self._start_reads(forward_to_leader, now_s))
-        for ack_before_apply in [*self._writes]:
-            next_s = min(next_s, self._start_writes(ack_before_apply, now_s))
+        for queue in self._read_queues:
+            if queue.requests:
+                next_s = min(next_s, self._start_reads(queue, now_s))
+        for queue in self._write_queues:
+            if queue.requests:
+                next_s = min(next_s, self._start_writes(queue, now_s))
         while self._scripts:
             count = _fitting_count(self._scripts)
             scripts, self._scripts = self._scripts[:count], self._scripts[count:]
@@ -155,29 +181,34 @@ class Batch:
         if next_s < self.step.timer.when_s:
             self.step.timer.reschedule(next_s)
 
-    def _start_reads(self, forward_to_leader: bool, now_s: float) -> float:
-        """Submit these reads, unless they must wait. Returns until when they do, or infinity."""
-        due_s = self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S
+    def _start_reads(self, queue: _Queue, now_s: float) -> float:
+        """Submit the queue's reads, unless they must wait for those in flight.
+
+        Returns the time at which to try again, or infinity if the queue is now empty.
+        """
+        due_s = queue.in_flight_since_s + LATE_S
         if now_s < due_s:
             return due_s
-        self._reads_in_flight[forward_to_leader] = now_s
-        on_done = partial(self._on_reads_done, forward_to_leader, now_s)
-        BatchAttempt(self._reads.pop(forward_to_leader), on_done).start()
+        queue.in_flight_since_s = now_s
+        BatchAttempt(queue.take_all(), partial(self._on_reads_done, queue, now_s)).start()
         return math.inf
 
-    def _start_writes(self, ack_before_apply: bool, now_s: float) -> float:
-        """Propose these writes, unless they must wait. Returns until when some do, or infinity."""
-        if (began_s := self._writes_in_flight.get(ack_before_apply)) is not None:
+    def _start_writes(self, queue: _Queue, now_s: float) -> float:
+        """Propose as many of the queue's writes as fit, unless they must wait for those in flight.
+
+        Returns the time at which to try again, or infinity if the queue is now empty.
+        """
+        if queue.in_flight_since_s > -math.inf:
             is_distant = self._service.node.network_delay_s >= DISTANT_LATE_S
-            due_s = began_s + (DISTANT_LATE_S if is_distant else LATE_S)
+            due_s = queue.in_flight_since_s + (DISTANT_LATE_S if is_distant else LATE_S)
             if now_s < due_s:
                 return due_s
-        self._writes_in_flight[ack_before_apply] = now_s
-        writes = self._writes.pop(ack_before_apply)
+        queue.in_flight_since_s = now_s
+        writes = queue.take_all()
         count = _fitting_count(writes)
         if rest := writes[count:]:
-            self._writes[ack_before_apply] = rest
-        BatchAttempt(writes[:count], partial(self._on_writes_done, ack_before_apply, now_s)).start()
+            queue.requests += rest
+        BatchAttempt(writes[:count], partial(self._on_writes_done, queue, now_s)).start()
         if self._service.blocked_clients.count:
             self._service.blocked_clients.start_early_pops(
                 [*request.commands_with_databases()]
@@ -189,30 +220,32 @@ class Batch:
         return now_s if rest else math.inf
 
     def _on_reads_done(
-        self, forward_to_leader: bool, began_s: float, reads: Sequence[Request], last_index: int
+        self, queue: _Queue, began_s: float, reads: Sequence[Request], last_index: int
     ) -> None:
-        _end_flight(self._reads_in_flight, forward_to_leader, began_s)
+        queue.end_flight(began_s)
         _answer(began_s, reads, last_index)
-        if self._reads:
+        if self._primary_only_reads.requests or self._any_node_reads.requests:
             self.step.schedule()
 
     def _on_writes_done(
-        self, ack_before_apply: bool, began_s: float, writes: Sequence[Request], last_index: int
+        self, queue: _Queue, began_s: float, writes: Sequence[Request], last_index: int
     ) -> None:
-        _end_flight(self._writes_in_flight, ack_before_apply, began_s)
-        if isinstance(writes[0].failure, AskAgainError):  # ahead of those that arrived since
-            self._requeue_writes([*writes, *self._writes.pop(ack_before_apply, [])])
+        queue.end_flight(began_s)
+        if isinstance(writes[0].failure, AskAgainError):
+            # These writes go ahead of the ones that have arrived since.
+            _requeue_writes(queue, [*writes, *queue.take_all()])
         else:
             _answer(began_s, writes, last_index)
-        if self._writes:
+        if self._writes.requests or self._early_ack_writes.requests:
             self.step.schedule()
 
-    def _requeue_writes(self, writes: list[Request]) -> None:
-        """Queue writes for a new primary, and fail those whose clients have given up."""
-        for request in writes:
-            request.failure = None
-            if _may_go_on(request, is_same_leader=False):
-                self._writes.setdefault(request.ack_before_apply, []).append(request)
+
+def _requeue_writes(queue: _Queue, writes: list[Request]) -> None:
+    """Queue writes for a new primary, and fail those whose clients have given up."""
+    for request in writes:
+        request.failure = None
+        if _may_go_on(request, is_same_leader=False):
+            queue.requests.append(request)
 
 
 def _may_go_on(request: Request, *, is_same_leader: bool) -> bool:
@@ -224,12 +257,6 @@ def _may_go_on(request: Request, *, is_same_leader: bool) -> bool:
     else:
         _return_to_client_thread(request)  # it must be redirected, not forwarded
     return False
-
-
-def _end_flight(in_flight: dict[bool, float], key: bool, began_s: float) -> None:
-    """Let the next batch start, unless a later one than that of ``began_s`` is in flight."""
-    if in_flight.get(key) == began_s:
-        in_flight.pop(key, None)
 
 
 def _fitting_count(requests: Sequence[Request]) -> int:

@@ -368,10 +368,10 @@ class PeerListener:
                 f"{hello.node_id} does not prove that it knows the cluster's secret{self.auth.hint}"
             )
         if hello.lease_reads != self._lease_reads:
-            modes = {True: "lease", False: "quorum"}
+            ours, theirs = ("lease", "quorum") if self._lease_reads else ("quorum", "lease")
             return (
-                f"{me.node_id} runs in read mode {modes[self._lease_reads]}, {hello.node_id} "
-                f"in {modes[hello.lease_reads]}; start all nodes with the same read mode"
+                f"{me.node_id} runs in read mode {ours}, {hello.node_id} "
+                f"in {theirs}; start all nodes with the same read mode"
             )
         with self._lock:
             older = self._by_sender.get(hello.sender)

@@ -89,7 +89,7 @@ def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket
 
 def gathered(server: TCPServer) -> int:
     batch = server.reader._batch
-    return sum(map(len, (*batch._writes.values(), *batch._reads.values())))
+    return sum(len(queue.requests) for queue in (*batch._write_queues, *batch._read_queues))
 
 
 def receive(sock: socket.socket, size: int) -> bytes:

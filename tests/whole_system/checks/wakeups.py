@@ -102,8 +102,8 @@ def _deadlines(service) -> Iterator[tuple]:
 def _batch_due_s(part, now_s: float) -> float:
     if part._granted or part._scripts:
         return now_s
-    began_s = [part._writes_in_flight.get(key, -math.inf) for key in part._writes]
-    began_s += [part._reads_in_flight.get(key, -math.inf) for key in part._reads]
+    queues = (*part._write_queues, *part._read_queues)
+    began_s = [queue.in_flight_since_s for queue in queues if queue.requests]
     return min(began_s, default=math.inf) + batch.LATE_S
 
 
