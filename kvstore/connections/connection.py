@@ -454,6 +454,7 @@ class ClientConnection:
                 items += session.release_held(self.client)
             self._parser.broken |= session.is_broken
         if items:
+            self.client.unacked_pops.ack_all()
             record_arrival(self.client, items)
             self.items += parse_commands(items)
 
@@ -490,6 +491,7 @@ class ClientConnection:
         if type(commands) in FAST_PATH_TYPES or commands:
             self._record_received(len(data))
             self._activity.received_bytes += len(data)
+            self.client.unacked_pops.ack_all()
             record_arrival(self.client, commands)
         else:
             if data:  # part of a request counts as activity; first: see ``disconnect_if_stalled``

@@ -44,8 +44,7 @@ from kvstore.statistics.recent import (
 
 
 def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
-    """Record the client's latest command, and treat its earlier pops as acknowledged."""
-    client.unacked_pops.ack_all()
+    """Record the client's latest command and its time of arrival."""
     last = client.last_request
     if type(requests) in FAST_PATH_TYPES:
         last.command = requests.name  # type: ignore[attr-defined]

@@ -61,7 +61,7 @@ class Routing:
             else self._received.other_shards
         )
 
-    def cron(self) -> None:
+    def send_to_witness(self) -> None:
         """If this node leads, send the routing to the witness. Called several times a second."""
         witness_id = self._node.membership.witness_id
         if witness_id is None or not self._node.is_leader:

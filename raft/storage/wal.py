@@ -265,7 +265,7 @@ class ReplicationLog:
         like damage after a restart.
         """
         last = self._last_segment
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         with translate_disk_errors:
             self._disk.ftruncate(last.fd, last.records_end)
             self._disk.fsync(last.fd)
@@ -277,7 +277,7 @@ class ReplicationLog:
         # whole and an earlier one not, and damage looks just like that.
         record = encode_record(hard_state, *entry_buffers(entries))
         assert len(record) <= RECORD_BYTES_MAX, f"a record of {len(record)} bytes"
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         first = entries[0].index if entries else self.last_index + 1
         last = self._last_segment
         offset = next_record_offset(last.records_end)
@@ -308,7 +308,7 @@ class ReplicationLog:
 
         The last segment stays. A durable state has to cover the entries by now.
         """
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         kept = {}
         if self._keep_dropped:
             kept = {
@@ -331,7 +331,7 @@ class ReplicationLog:
         """
         assert self.identity is not None, "a log belongs to a member before it says anything"
         assert 0 <= term <= self._index.hard_state.term
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         older = list(self._segments)
         try:
             self._create_segment(index + 1, term, is_reset=True)
@@ -353,7 +353,7 @@ class ReplicationLog:
         temporary = path.with_suffix(".json.tmp")
         data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
 
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             write_all(self._disk.pwrite, fd, data, 0)
@@ -458,7 +458,7 @@ class ReplicationLog:
     def _last_segment(self) -> Segment:
         return self._segments[self._last_sequence]
 
-    def _mark_write_in_progress(self) -> None:
+    def _assume_broken_until_done(self) -> None:
         """Raise if an earlier change failed; else mark the log broken until this one succeeds."""
         if self._broken:
             raise OSError(errno.EIO, "an earlier write to the log failed: restart the node")

@@ -280,7 +280,7 @@ class BlockedClients(ApplyObserver):
         if self._recheck_silent_at_s <= now_s:
             self._recheck_silent()
         if self._machine.is_loading:
-            self._refuse_timed_out()
+            self._refuse_timed_out_while_loading()
         has_work = self._ready_keys or self._unchecked
         if has_work and (
             now_s < self._retry_at_s or self._pause.pauses_all or not self._check_ready_keys()
@@ -340,7 +340,7 @@ class BlockedClients(ApplyObserver):
             if client is not None and client.state not in CANCELLED:
                 self._cancel(client, (NULL_ARRAY, 0))
 
-    def _refuse_timed_out(self) -> None:
+    def _refuse_timed_out_while_loading(self) -> None:
         """End the clients whose time is up, but whose keys can't be checked during a load (rule 3)."""
         for client in self._unchecked:
             if client.state in CANCELLED and client.state in AT_REST:

@@ -146,6 +146,7 @@ class NodeConnection(asyncio.Protocol):
         last = items[-1]
         is_pop = isinstance(last, list) and last[0] == b"BLPOP"
         self._awaited_key = last[1].decode() if is_pop else ""  # type: ignore[index]
+        self._client.unacked_pops.ack_all()
         record_arrival(self._client, items)
         self._replies = self._executor.execute(items)
 
