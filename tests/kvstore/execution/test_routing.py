@@ -47,6 +47,8 @@ def connection(server: TCPServer, node: PromptNode) -> Iterator[ClientConnection
     with socket.socket() as sock:
         made = ClientConnection(sock, "a test", server.service, server.reader, Mock(), Mock())
         made.client.wire_protocol, made.client.user = "resp", default_user()
+        made._parser.feed(encode_request([b"PING"]))  # The first request tells it the protocol.
+        made._parser.take()
         yield made
 
 
