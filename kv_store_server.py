@@ -546,7 +546,7 @@ class Server:
         with suppress(RaftError):
             # Clients then wait briefly, instead of for an election.
             self._node.transfer_leadership(None)
-        if self._clients._move_clients():
+        if self._clients.move_clients():
             service.feeds.changes.send_final_progress()
         self._clients.shutdown()
         self._clients.server_close()

@@ -266,6 +266,66 @@ def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None
     assert not foreign
 
 
+# ---- Private members ---------------------------------------------------------------------------
+
+# These modules extend redis-py, Celery and RQ, and have to use private members of those libraries.
+USES_PRIVATES_OF_LIBRARIES: Final = ("kvstore.redis.celery_tools", "kvstore.redis.prober")
+
+
+def _private_members(cls: ast.ClassDef) -> set[str]:
+    """The private methods and fields that a class defines itself."""
+    names = {node.name for node in cls.body if hasattr(node, "name")}
+    for node in ast.walk(cls):
+        match node:
+            case (
+                ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store())
+                | ast.AnnAssign(target=ast.Name(id=name))
+                | ast.Assign(targets=[ast.Name(id=name)])
+            ):
+                names.add(name)
+    return {name for name in names if name.startswith("_") and not name.endswith("__")}
+
+
+@pytest.mark.slow
+def test_no_class_uses_private_members_of_another() -> None:
+    """A class may use its own and those of its bases, also on other instances.
+
+    Code outside of classes may use those of the classes in its module. Members are matched by name.
+    """
+    members: dict[str, set[str]] = {}
+    bases: dict[str, set[str]] = {}
+    for node in (node for path in SOURCES for node in ast.walk(_tree(path))):
+        if isinstance(node, ast.ClassDef):
+            members.setdefault(node.name, set()).update(_private_members(node))
+            names = (ast.unparse(base).partition("[")[0] for base in node.bases)
+            bases.setdefault(node.name, set()).update({*names} - {node.name})
+    ours = set().union(*members.values()) - {
+        "_asdict",
+        "_make",
+        "_replace",
+    }  # Named tuples offer these.
+
+    def inherited(name: str) -> set[str]:
+        return members.get(name, set()).union(*map(inherited, bases.get(name, ())))
+
+    foreign = []
+    for module, path in MODULES.items():
+        classes = [node for node in _tree(path).body if isinstance(node, ast.ClassDef)]
+        for statement in () if module in USES_PRIVATES_OF_LIBRARIES else _tree(path).body:
+            owners = [statement] if statement in classes else classes
+            allowed = set().union(*(inherited(each.name) for each in owners))
+            foreign += [
+                f"{_name(path)}:{node.lineno}: {ast.unparse(node)}"
+                for node in ast.walk(statement)
+                if isinstance(node, ast.Attribute)
+                and node.attr in ours
+                and node.attr not in allowed
+                if ast.unparse(node.value) not in ("self", "super()")
+            ]
+
+    assert not foreign
+
+
 # ---- Purity ------------------------------------------------------------------------------------
 
 

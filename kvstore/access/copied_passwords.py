@@ -26,7 +26,7 @@ def suspects(store: KeyValueStore) -> set[str]:
     stored = _hashes(store.system_value(USER + _DEFAULT))
     if store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:
         return stored & _hashes(store.system_value(OLD_DEFAULT_USER))
-    return set() if store._is_first_user(_DEFAULT) else stored
+    return set() if store.is_first_user(_DEFAULT) else stored
 
 
 def without_hashes(text: bytes, hashes: Collection[str]) -> bytes | None:

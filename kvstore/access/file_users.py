@@ -110,14 +110,14 @@ def line_changes(
 
 def recorded_names(store: KeyValueStore) -> list[str]:
     """The names of the users that have a record. The caller holds the store lock."""
-    first = filter(store._is_first_user, store.user_names())
-    return sorted(map(decode_arg, {*first, *store._file_user_names()}))
+    first = filter(store.is_first_user, store.user_names())
+    return sorted(map(decode_arg, {*first, *store.file_user_names()}))
 
 
 def first_text(store: KeyValueStore, name: bytes) -> bytes:
     """The stored text of a user that is as the cluster was founded with it; else empty."""
     text = store.system_value(USER + name)  # first: another thread may be applying
-    return text if text and store._is_first_user(name) else b""
+    return text if text and store.is_first_user(name) else b""
 
 
 def _parse(name: str, text: bytes | None) -> User | None:

@@ -148,27 +148,27 @@ class User:
         if spec.name == "SESSION" and argv[1].upper() == b"DO":
             argv = registry.unwrap_session(argv)
             spec = registry.lookup(argv)
-        found = self._root_permissions_denial(spec, argv)
+        found = self.root_permissions_denial(spec, argv)
         for selector in self.selectors:
             if found is None:
                 break
-            other = selector._root_permissions_denial(spec, argv)
+            other = selector.root_permissions_denial(spec, argv)
             found = other and max(found, other, key=_denial_rank)
         return found
 
-    def _root_permissions_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
+    def root_permissions_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Like ``denial``, without the selectors."""
         if "no_auth" in spec.flags:
             return None
         first_argument = argv[1] if len(argv) > 1 else b""
-        if not is_allowed(self._allowed_commands, spec, first_argument):
+        if not is_allowed(self.allowed_commands, spec, first_argument):
             subcommand = printable(first_argument) if spec.subcommands else ""
             name = f"{spec.name}|{subcommand}" if subcommand else spec.name
             return Denial("command", name.lower())
         return self._keys_denial(spec, argv) or self._channels_denial(spec, argv)
 
     @cached_property
-    def _allowed_commands(self) -> set[str]:
+    def allowed_commands(self) -> set[str]:
         return commands_allowed_by(self.command_rules)
 
     def _keys_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
@@ -180,7 +180,7 @@ class User:
         needed, needed_of_others = _required_key_access(spec, argv)
         for at, name in enumerate(names):
             # Matching a longer name would be slow, and no key can have it.
-            if len(name) > KEY_BYTES_MAX or not self._can_access_key(name, needed):
+            if len(name) > KEY_BYTES_MAX or not self.can_access_key(name, needed):
                 return Denial("key", printable(name), at)
             needed = needed_of_others
         return self._sort_pattern_denial(spec, argv)
@@ -208,7 +208,7 @@ class User:
 
     def can_read_key(self, key: bytes) -> bool:
         """Whether the user's own rules, or one selector, allow a read command on this key's value."""
-        return any(each._can_access_key(key, "R") for each in self._reading_selectors)
+        return any(each.can_access_key(key, "R") for each in self._reading_selectors)
 
     @property
     def can_read_all_keys(self) -> bool:
@@ -219,16 +219,16 @@ class User:
     def _reading_selectors(self) -> Sequence[User]:
         """Those of the user's own rules and its selectors that allow a command which reads values."""
         everyone = self, *self.selectors
-        return [each for each in everyone if not each._allowed_commands.isdisjoint(_VALUE_READS)]
+        return [each for each in everyone if not each.allowed_commands.isdisjoint(_VALUE_READS)]
 
     def can_follow_key(self, key: bytes) -> bool:
         """Whether FOLLOW may send this key's value to the user."""
         return any(
-            "follow" in each._allowed_commands and each._can_access_key(key, "R")
+            "follow" in each.allowed_commands and each.can_access_key(key, "R")
             for each in (self, *self.selectors)
         )
 
-    def _can_access_key(self, key: bytes, access: str) -> bool:
+    def can_access_key(self, key: bytes, access: str) -> bool:
         return any(matches(key) for matches in self._key_matchers[access])
 
     @cached_property

@@ -156,7 +156,7 @@ class TCPServer(LimitedTCPServer):
     def _list_connections(self) -> list[ClientConnection]:
         return list(self._connections.values())
 
-    def _move_clients(self) -> bool:
+    def move_clients(self) -> bool:
         """Refuse new connections, and serve on while clients move. Returns whether that took time."""
         self._stop_accepting()
         self._close_listening_sockets()

@@ -90,7 +90,7 @@ class TlsHandshakes:
         if is_closed_by_peer(slot.sock):
             raise ConnectionResetError("the client has left before the TLS handshake")
         mode = ssl.CERT_REQUIRED if settings.tls_auth_clients else ssl.CERT_NONE
-        return slot.start_tls(certificates._loaded_server_context(mode))
+        return slot.start_tls(certificates.loaded_server_context(mode))
 
     def log_failure(self, slot: ConnectionSlot, address: str, error: OSError) -> None:
         """Warn of a handshake that has begun and failed."""
@@ -156,6 +156,6 @@ class TlsHandshakes:
                     return handshake.on_blocking if first else handshake.on_failed
                 sock = self.start_tls(handshake.slot)
                 handshake.deadline_s = self._clock.now_s() + TLS_HANDSHAKE_S
-            return partial(handshake.on_done, sock) if sock._continue_handshake() else None
+            return partial(handshake.on_done, sock) if sock.continue_handshake() else None
         except BlockingIOError:
             return handshake.on_blocking

@@ -73,7 +73,7 @@ def _is_admission_stale(requests: Sequence[Request]) -> bool:
     store = service.machine.store
     return service.pause.pauses_all or (
         min(map(_acl_revision_of, requests)) < store.acl_revision
-        and any(store._has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
+        and any(store.has_user_changed(r.client.user_name, r.acl_revision) for r in requests)
     )
 
 

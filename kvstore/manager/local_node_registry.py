@@ -94,10 +94,10 @@ class LocalNode:
     unix_socket: Path | None = None
     page: str | None = None  # the URL of its page for browsers
     witness: bool = False  # votes, and has no data
-    _own_flags: tuple[str, ...] = ()  # see ``kvstore/manager/own_flags.py``
-    _dropped_flags: tuple[str, ...] = ()  # that it had, and that its next start lacks
-    _has_unknown_start: bool = False  # so it may have had more settings than the manager knows
-    _obstacle: str = ""  # why it can't be started with the settings that it had
+    own_flags: tuple[str, ...] = ()  # see ``kvstore/manager/own_flags.py``
+    dropped_flags: tuple[str, ...] = ()  # that it had, and that its next start lacks
+    has_unknown_start: bool = False  # so it may have had more settings than the manager knows
+    obstacle: str = ""  # why it can't be started with the settings that it had
 
     @property
     def role(self) -> str:
@@ -429,7 +429,7 @@ class LocalNodes:
         join = ",".join(str(other.address) for other in others)
         shared = self._parse_shared_settings(node.flags)
         return [
-            *(*node.flags, f"--join={join}", *self._shared_args, *node._own_flags),
+            *(*node.flags, f"--join={join}", *self._shared_args, *node.own_flags),
             # All nodes get the same flags, but each needs a port and a socket of its own.
             *([f"--http-port={node.http_port}"] if node.http_port and shared.http_port else []),
             *(
@@ -448,7 +448,7 @@ class LocalNodes:
         shared = {*map(flag_name, self._shared_args)}
         if "--config" in shared:  # ``server_arguments`` may have derived these from that file
             shared |= {"--http-port", "--unix-socket"} - flags_set_by_variables(os.environ)
-        shared -= {*map(flag_name, node._own_flags)}
+        shared -= {*map(flag_name, node.own_flags)}
         return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
 
     def _parse_shared_settings(self, node_flags: Sequence[str]) -> Settings:
@@ -465,9 +465,9 @@ class LocalNodes:
     def check_settings_known(self, nodes: Iterable[LocalNode]) -> None:
         """Raises ManagerError unless these nodes can be started with the settings that they had."""
         for node in nodes:
-            if node._obstacle:
+            if node.obstacle:
                 raise ManagerError(
-                    f"this tool can't start {node.node_id} with its settings: {node._obstacle}. You can "
+                    f"this tool can't start {node.node_id} with its settings: {node.obstacle}. You can "
                     f"start it yourself with {SERVER}, as before"
                 )
 
@@ -477,7 +477,7 @@ class LocalNodes:
         flags = [
             f"--data-dir={self.data_dir / 'node1'}",
             *self._server_args,
-            *self.nodes[0]._own_flags,
+            *self.nodes[0].own_flags,
         ]
         return self.data_dir, parse_settings(flags, node_environment()).backup_to
 
@@ -485,7 +485,7 @@ class LocalNodes:
 
     def describe_shared_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
         """A line with the flags that all nodes get, unless there are none and none were given."""
-        own_names = [{*map(flag_name, node._own_flags)} for node in nodes]
+        own_names = [{*map(flag_name, node.own_flags)} for node in nodes]
         flags = [f for f in self._shared_args if not all(flag_name(f) in own for own in own_names)]
         if not flags and self._given_args is None:
             return []
@@ -495,11 +495,11 @@ class LocalNodes:
         """Lines that say what these nodes keep from their last start, and what they lose."""
         names_by_text: dict[str, list[str]] = {}
         for node in nodes:
-            kept = [flag for flag in node._own_flags if flag not in ROLE_FLAGS]
+            kept = [flag for flag in node.own_flags if flag not in ROLE_FLAGS]
             texts = (
                 kept and f"kept from the last start: {format_flags(kept)}",
-                node._dropped_flags and f"replaced or removed: {format_flags(node._dropped_flags)}",
-                node._has_unknown_start
+                node.dropped_flags and f"replaced or removed: {format_flags(node.dropped_flags)}",
+                node.has_unknown_start
                 and "the last start is not recorded, so only the settings given now count",
             )
             for text in filter(None, texts):
@@ -513,7 +513,7 @@ class LocalNodes:
             return []
         for node in self.nodes:
             with suppress(ConfigError):  # the start of that node reports it
-                flags = [*node.flags, *self._shared_args, *node._own_flags]
+                flags = [*node.flags, *self._shared_args, *node.own_flags]
                 settings = parse_settings(flags, node_environment())
                 if not (settings.has_password or settings.acl_file):
                     flag = format_flags([f"--password-file={path}"])
@@ -531,7 +531,7 @@ class LocalNodes:
             had = {*self._recorded_args, *(self._find_last_start(node.node_id).flags or ())}
             derived = {*map(flag_name, had)} & _DERIVED_FLAGS
             added = [f for f in variables if f not in had and flag_name(f) not in derived]
-            if changed := sorted({*map(flag_name, (*added, *node._dropped_flags))}):
+            if changed := sorted({*map(flag_name, (*added, *node.dropped_flags))}):
                 names_by_flags.setdefault(", ".join(changed), []).append(node.node_id)
         return [
             f"{', '.join(names)}: already running, so the change of {flags} has no effect. "
@@ -702,12 +702,12 @@ class LocalNodes:
         last = [flag for flag in start.flags or () if flag != f"--port={node.port}"]
         if DIRECTIVES in last:
             obstacle = "it was started as a Redis is, and directives are not recorded"
-            return replace(node, _obstacle=obstacle)
+            return replace(node, obstacle=obstacle)
         own = kept_flags(last, self._shared_args, self._given_args, environ)
         node = replace(
             node,
-            _dropped_flags=self._find_dropped_flags(last, own),
-            _has_unknown_start=start.is_unrecorded and not start.is_known,
+            dropped_flags=self._find_dropped_flags(last, own),
+            has_unknown_start=start.is_unrecorded and not start.is_known,
         )
         obstacle = self._explain_doubt(start, own)
         if unknown := [flag_name(flag) for flag in own if is_unknown(flag)]:
@@ -718,11 +718,11 @@ class LocalNodes:
         if port := next((flag for flag in own if flag_name(flag) == "--port"), ""):
             obstacle = f"it had {port}, and would get {node.port}. Give the --base-port that fits"
         if port or not (own or self._shared_args != self._server_args):
-            return _with_page(replace(node, _obstacle=obstacle), shared)
+            return _with_page(replace(node, obstacle=obstacle), shared)
         try:
             settings = usable_settings([*node.flags, *self._shared_args, *own], environ)
         except ConfigError as error:
-            return replace(node, _obstacle=f"{error}. Correct that, or replace the flag after --")
+            return replace(node, obstacle=f"{error}. Correct that, or replace the flag after --")
         if self.record is not None or Login.from_environment() == Login():
             use_login(login_for(settings))
         has_own_http_port = settings.http_port != shared.http_port
@@ -736,8 +736,8 @@ class LocalNodes:
             witness=node.witness or settings.witness,
             http_port=settings.http_port if has_own_http_port else node.http_port,
             unix_socket=settings.unix_socket if has_own_socket else node.unix_socket,
-            _own_flags=tuple(flag for flag in own if not is_unknown(flag)),
-            _obstacle=obstacle,
+            own_flags=tuple(flag for flag in own if not is_unknown(flag)),
+            obstacle=obstacle,
         )
         return _with_page(node, settings)
 

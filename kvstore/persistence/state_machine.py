@@ -233,7 +233,7 @@ class StoreMachine(StateMachine):
         with self._loading_lock:
             self.lock.acquire()
             self.is_loading = True
-            free_keys = self.store._unload()
+            free_keys = self.store.unload()
         free_keys()
         release_freed_memory_to_os()
         store = load()

@@ -179,7 +179,7 @@ class RedisPyConnection(FailoverConnection):
         is_idle = not (self.awaits_reply or self._session.is_streaming)
         return is_first and is_idle and self._is_ready and not self._session.state.is_tracking
 
-    def _is_subscriber(self) -> bool:
+    def is_subscriber(self) -> bool:
         """Whether this is an open connection that gets messages instead of counted replies."""
         if self._is_plain:
             return bool(self._callbacks)
@@ -396,7 +396,7 @@ class RedisPyConnection(FailoverConnection):
         """Whether an interrupted read leaves a clean connection. A cancellation comes in a wait."""
         if isinstance(error, exceptions.RedisError):
             return False
-        return self._is_subscriber() or (self._is_ready and isinstance(error, CancelledError))
+        return self.is_subscriber() or (self._is_ready and isinstance(error, CancelledError))
 
     async def _run_with_failover(
         self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline

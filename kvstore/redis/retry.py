@@ -66,7 +66,7 @@ class GuardedRetry:
         if session.batch_count != batch_count:
             requeue(session.pops, error)
         # A subscriber counts no replies, and reads on after an interruption, as in redis-py.
-        if connection is None or connection._is_subscriber():
+        if connection is None or connection.is_subscriber():
             return None
         return connection if connection.awaits_reply or find_interruption(error) else None
 

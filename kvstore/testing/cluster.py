@@ -64,15 +64,15 @@ class Node:
     def __init__(self, name: str, ports: Sequence[int], directory: Path, args: Sequence[str]):
         self.name = name
         self.host = HOST
-        self.port, self._peer_port, self._relay_port = ports
+        self.port, self.peer_port, self.relay_port = ports
         self.pid: int | None = None  # None while it is killed
         self._log_file = directory / f"{name}.log"
-        self._args = [
+        self.args = [
             *(f"--node-id={name}", f"--port={self.port}", f"--data-dir={directory / name}"),
-            *(f"--peer-port={self._peer_port}", f"--advertise-peer-port={self._relay_port}"),
+            *(f"--peer-port={self.peer_port}", f"--advertise-peer-port={self.relay_port}"),
             *(f"--cluster-secret-file={directory / 'secret'}", *DEFAULT_ARGS, *args),
         ]
-        self._settings = parse_settings(self._args, {})
+        self.settings = parse_settings(self.args, {})
 
     def __repr__(self) -> str:
         return f"<Node {self.name} at {self.host}:{self.port}>"
@@ -80,24 +80,24 @@ class Node:
     @property
     def url(self) -> str:
         """The URL of this node alone, for any Redis client."""
-        return _url([self], self._settings)
+        return _url([self], self.settings)
 
     @property
     def log(self) -> str:
         """All that the node has logged, also before restarts."""
         return self._log_file.read_text(errors="replace") if self._log_file.exists() else ""
 
-    def _last_log_line(self) -> str:
+    def last_log_line(self) -> str:
         return self.log.rstrip().rpartition("\n")[2]
 
-    def _status(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         """The node's STATUS; empty if it does not answer, or another server has taken its port."""
-        status = self._ask("STATUS")
-        return status if status.get("peer_port") == self._relay_port else {}
+        status = self.ask("STATUS")
+        return status if status.get("peer_port") == self.relay_port else {}
 
-    def _ask(self, command: str) -> dict[str, Any]:
+    def ask(self, command: str) -> dict[str, Any]:
         """The reply to a command in the plain-text protocol; empty if none comes."""
-        login = _login(self._settings)
+        login = _login(self.settings)
         # If a file is missing, the node exits, and its log says why.
         with (
             suppress(OSError, ValueError, AccessError, PasswordFileError),
@@ -169,11 +169,11 @@ class Cluster:
     def url(self) -> str:
         """The URL with all nodes, for ``kvstore.redis``. It has the password and the TLS files."""
         self._running_supervisor()
-        return _url(self.nodes, self.nodes[0]._settings)
+        return _url(self.nodes, self.nodes[0].settings)
 
     def primary(self) -> Node:
         """Wait until a node that is neither frozen nor partitioned is the primary, and return it."""
-        voters = [each for each in self.nodes if not each._settings.learner]
+        voters = [each for each in self.nodes if not each.settings.learner]
         if voters and 2 * sum(each.pid is not None for each in voters) <= len(voters):
             raise ClusterError(
                 "there can be no primary: too many nodes are killed. Call restart or heal"
@@ -226,11 +226,11 @@ class Cluster:
         self.kill(node)
         self._isolate(self._isolated - {node})
         self._start(node)
-        voters = [each for each in self.nodes if not each._settings.learner]
+        voters = [each for each in self.nodes if not each.settings.learner]
         if 2 * sum(map(self._is_up, voters)) > len(voters):
             self._await_caught_up([node])
         else:
-            self._await(node._status, f"{node.name} answers")
+            self._await(node.status, f"{node.name} answers")
 
     def heal(self) -> None:
         """Undo all faults, and wait until all nodes have caught up."""
@@ -265,11 +265,11 @@ class Cluster:
         for node in self.nodes:
             self._start(node, bootstraps=node is self.nodes[0])
         self._await_caught_up(self.nodes)
-        voters = sum(not node._settings.learner for node in self.nodes)
+        voters = sum(not node.settings.learner for node in self.nodes)
 
         def all_vote() -> bool:
             # Each node has to know it: any of them may have to win the next election.
-            views = (node._ask("CLUSTER").get("members", ()) for node in self.nodes)
+            views = (node.ask("CLUSTER").get("members", ()) for node in self.nodes)
             return all(sum(member["voter"] for member in view) == voters for view in views)
 
         self._await(all_vote, "all nodes vote")
@@ -277,15 +277,15 @@ class Cluster:
     def _start(self, node: Node, *, bootstraps: bool = False) -> None:
         # A node bootstraps only after all others in --join have answered.
         join = ",".join(f"{HOST}:{each.port}" for each in ([node] if bootstraps else self.nodes))
-        relay_ports = ",".join(str(each._relay_port) for each in self.nodes)
+        relay_ports = ",".join(str(each.relay_port) for each in self.nodes)
         argv = [
             *(sys.executable, "-P", str(_LAUNCHER), node.name, relay_ports),
-            *(str(ROOT / "kv_store_server.py"), f"--join={join}", *node._args),
+            *(str(ROOT / "kv_store_server.py"), f"--join={join}", *node.args),
             *(["--primary"] if bootstraps else []),
         ]
-        node.pid = self._call("start", node.name, argv, node._relay_port, node._peer_port)
+        node.pid = self._call("start", node.name, argv, node.relay_port, node.peer_port)
         if node.pid is None:
-            raise _PortTakenError(f"{node.name} can't start: port {node._relay_port} is in use")
+            raise _PortTakenError(f"{node.name} can't start: port {node.relay_port} is in use")
 
     def _isolate(self, nodes: set[Node]) -> None:
         self._call("isolate", [node.name for node in nodes])
@@ -295,7 +295,7 @@ class Cluster:
         committed = self._await(self._primary_status, _HAS_PRIMARY)["commit_index"]
 
         def has_caught_up(node: Node) -> bool:
-            status, primary = node._status(), self._primary_status()
+            status, primary = node.status(), self._primary_status()
             if not (status.get("serving") and primary):
                 return False
             # A deposed primary believes that it serves, until it hears of the new term.
@@ -307,14 +307,14 @@ class Cluster:
     def _primary_status(self) -> dict[str, Any] | None:
         """The STATUS of the primary among the nodes without a fault, if a majority confirms it."""
         for node in filter(self._is_up, self.nodes):
-            status = node._status()
+            status = node.status()
             # A read makes it ask the others, so a deposed primary fails it.
-            if status.get("role") == "PRIMARY" and node._ask("DBSIZE").get("status") == "OK":
+            if status.get("role") == "PRIMARY" and node.ask("DBSIZE").get("status") == "OK":
                 return status
         return None
 
     def _run_on_primary(self, command: str) -> bool:
-        return self.primary()._ask(command).get("status") == "OK"
+        return self.primary().ask(command).get("status") == "OK"
 
     def _find(self, node: Node | str) -> Node:
         """The node, which may be given by its name."""
@@ -331,7 +331,7 @@ class Cluster:
         while not (result := condition()):
             exited = self._call("exit_statuses")
             for node in self.nodes:
-                if node.pid and error_kind(node._last_log_line()) is ErrorKind.PORT_IN_USE:
+                if node.pid and error_kind(node.last_log_line()) is ErrorKind.PORT_IN_USE:
                     raise _PortTakenError(f"a port of {node.name} is in use\n{self.logs()}")
                 if node.pid and exited.get(node.name):
                     status = exited[node.name]

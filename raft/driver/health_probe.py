@@ -58,7 +58,7 @@ class HealthProbe:
                 each for each, its in links.versions.items() if its.protocol < PINGS_PROTOCOL
             ],
             unfit_peers=driver.unfit_voters_locked(),
-            is_loop_late=driver.loop._is_late(now_s),
+            is_loop_late=driver.loop.is_late(now_s),
         )
 
     def _is_applying_long(self) -> bool:

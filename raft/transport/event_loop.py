@@ -173,7 +173,7 @@ class EventLoop:
         """The time that the loop has spent in iterations, and not waiting for an event."""
         return self.iterations_s + max(0.0, self.clock.now_s() - self._polled_s)
 
-    def _is_late(self, now_s: float) -> bool:
+    def is_late(self, now_s: float) -> bool:
         """Whether the present iteration has taken long, so that sockets may be waiting to be read."""
         return now_s - self._polled_s > STEP_S_MAX
 

@@ -64,7 +64,7 @@ class TlsSocket(socket.socket):
             self._receive_handshake(0)
         self.settimeout(before_s)
 
-    def _continue_handshake(self) -> bool:
+    def continue_handshake(self) -> bool:
         """Do as much of the handshake as is possible without waiting. True if it is complete.
 
         Raises like ``handshake``, and BlockingIOError if only that can go on.
@@ -273,7 +273,7 @@ class Certificates:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
-    def _loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
+    def loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
         """Like ``server_context``, but reads no file: it is as new as the last call of ``alarm``."""
         return self._contexts[ssl.PROTOCOL_TLS_SERVER, mode, True]
 

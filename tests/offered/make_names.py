@@ -11,6 +11,9 @@ the first release that offered the thing, and one of these:
     module.Class.method->member         a member of what the method returns, or of its elements
     pickle module.Class                 the name under which a value or an error is pickled
 
+Up to 0.12.0, every such name was offered. In a later release, a new name is internal unless
+``offered.txt`` has it, so only those get a row.
+
 This file also runs inside the tree of each release, so it imports only the standard library at its top.
 """
 
@@ -34,6 +37,8 @@ from typing import Any, Final
 
 NAMES: Final = Path(__file__).with_name("names.txt")
 HEADER: Final = "# Written by make_names.py, which explains the rows. Nothing here may go.\n"
+
+LAST_TO_OFFER_ALL_PUBLIC_NAMES: Final = (0, 12, 0)
 
 # The parts of a node. All their members count, but only those in offered.txt lead to further classes:
 # the others would lead to all of the server.
@@ -222,6 +227,21 @@ def listed_names() -> list[tuple[str, str]]:
     return re.findall(r"(?m)^(\w+) +(?:name|call) +([\w.]+)", text)
 
 
+def without_internal(rows: Iterable[str], known: Collection[str]) -> list[str]:
+    """Keep the rows whose name is ``known``, as a row of an earlier release or a name in ``offered.txt``.
+
+    A known call stays even if it has new arguments, and a known class even if it has moved.
+    """
+    paths = {row.partition("(")[0] for row in known}
+    classes = {path.rpartition(".")[2] for path in paths}
+    return [
+        row
+        for row in rows
+        if row.partition("(")[0] in paths
+        or (row.startswith("pickle ") and row.rpartition(".")[2] in classes)
+    ]
+
+
 def all_rows() -> str:
     """The text of ``names.txt``, from the releases in the git history."""
     from tests.raft.support.released import RELEASED, older_tree
@@ -235,7 +255,10 @@ def all_rows() -> str:
             code = f"import runpy; runpy.run_path({__file__!r})['reflect']({listed})"
             tree = older_tree(Path(directory), version)
             printed = subprocess.check_output([sys.executable, "-c", code], cwd=tree, text=True)
-        for row in printed.splitlines():
+        found = printed.splitlines()
+        if tuple(map(int, version.split("."))) > LAST_TO_OFFER_ALL_PUBLIC_NAMES:
+            found = without_internal(found, [*since, *listed])
+        for row in found:
             since.setdefault(row, version)
     return HEADER + "".join(f"{since[row]} {row}\n" for row in sorted(since))
 

@@ -25,8 +25,10 @@ from tests.offered.make_names import (
     parameters,
     resolve,
     returned,
+    without_internal,
 )
 from tests.raft.support.released import RELEASED
+from tests.raft.support.root import ROOT
 
 ROWS: Final = NAMES.read_text().splitlines()[1:]
 NEEDS_LIBRARIES: Final = re.compile(r"kvstore\.(django|redis\.celery|redis\.rq)")
@@ -41,6 +43,11 @@ GONE: Final = {
     r"|leader_changes|log_bytes|meet|other_programs|phases|room_trouble|runs|taken_bytes"
     r"|tell_others|unproved_members|who_listens)\b)": "its interface was fixed in 0.6.0",
 }
+FOR_CONTRIBUTORS: Final = (
+    "ARCHITECTURE_VISUAL_GUIDE.md",
+    "IMPLEMENTATION_SUMMARY.md",
+    "TESTING_GUIDE.md",
+)
 _STARRED: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -153,9 +160,22 @@ def test_list_is_what_reflection_on_the_releases_gives() -> None:
     assert NAMES.read_text() == all_rows()
 
 
+def test_next_release_offers_a_new_name_only_if_offered_txt_has_it() -> None:
+    known = ["kv.Client.get(key)", "pickle kv.old.Reply", "kv.Client.listed"]
+    kept = ["kv.Client.get(key, default=)", "pickle kv.new.Reply", "kv.Client.listed()"]
+    internal = ["kv.Client.helper()", "kv.Client.helper->field", "pickle kv.new.Helper"]
+
+    assert without_internal([*kept, *internal], known) == kept
+
+
 @pytest.mark.slow
-def test_new_public_member_of_an_offered_class_has_a_row_in_offered_txt() -> None:
-    """Otherwise the next release would offer it by accident. An internal one gets an underscore."""
+def test_new_member_that_the_manual_names_has_a_row_in_offered_txt() -> None:
+    """Otherwise it would count as internal, and nothing would notice its removal."""
+    manual = "\n".join(
+        page.read_text()
+        for page in (ROOT / "README.md", ROOT / "raft/README.md", *ROOT.glob("docs/*.md"))
+        if page.name not in FOR_CONTRIBUTORS
+    )
     for library in ("django", "celery", "rq"):
         pytest.importorskip(library)
     listed = [path for _, path in listed_names() if "." in path]
@@ -167,6 +187,7 @@ def test_new_public_member_of_an_offered_class_has_a_row_in_offered_txt() -> Non
             f"{cls.__name__}.{name}"
             for cls in {cls for cls, _ in known_members}
             for name, owner in members(cls).items()
+            if re.search(rf"\b{cls.__name__}\.{name}\b", manual)
             if not any(name == known and owner in of.__mro__ for of, known in known_members)
         )
         == []

@@ -166,7 +166,7 @@ def test_node_when_waiting_helps_nobody_then_it_does_not(server, dial, is_cut_of
     else:
         monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: False)
 
-    assert not server._move_clients()
+    assert not server.move_clients()
 
     assert is_open(wire)
     with pytest.raises(ConnectionRefusedError):

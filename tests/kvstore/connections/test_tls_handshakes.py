@@ -159,7 +159,7 @@ def test_client_when_it_stalls_in_the_handshake_then_is_closed(server, files, cl
 
 
 def test_established_client_is_answered_between_handshakes(server, files, clock, monkeypatch):
-    hello, step, answered = client_hello(files), TlsSocket._continue_handshake, []
+    hello, step, answered = client_hello(files), TlsSocket.continue_handshake, []
     with ExitStack() as stack:
         user = stack.enter_context(Certificates(files).client_context().wrap_socket(dial(server)))
         assert ask(user, "AUTH secret") == b"+OK\r\n"
@@ -173,7 +173,7 @@ def test_established_client_is_answered_between_handshakes(server, files, clock,
             clock.skip(TURN_S_MAX)
             return step(sock)
 
-        monkeypatch.setattr(TlsSocket, "_continue_handshake", slow_step)
+        monkeypatch.setattr(TlsSocket, "continue_handshake", slow_step)
         with held_loop(server):
             for sock in newcomers:
                 sock.sendall(hello)

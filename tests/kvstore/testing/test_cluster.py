@@ -123,10 +123,10 @@ def test_cluster_with_tls_a_password_and_a_witness_has_urls_that_work_and_can_be
     with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as cluster:
         first, second, witness = cluster.nodes
         cluster.partition(first)
-        first._ask("SET n 100")  # what it sends must not get through either
+        first.ask("SET n 100")  # what it sends must not get through either
 
         assert run(cluster.primary(), "INCR", "n") == 1
-        assert witness._status()["role"] == "WITNESS"
+        assert witness.status()["role"] == "WITNESS"
         addresses = ",".join(f"127.0.0.1:{node.port}" for node in (first, second, witness))
         assert cluster.url == first.url.replace(f"127.0.0.1:{first.port}", addresses)
 
@@ -170,7 +170,7 @@ def test_port_when_another_server_takes_it_meanwhile_then_the_cluster_starts_on_
 def test_ports_of_a_killed_node_are_not_given_to_another_cluster(cluster: Cluster) -> None:
     node = cluster.nodes[2]
     cluster.kill(node)
-    ports = [node.port, node._peer_port, node._relay_port]
+    ports = [node.port, node.peer_port, node.relay_port]
 
     with pytest.raises(ClusterError, match="needs 3 free ports, and `ports` has only 0"):
         Cluster(1, ports=ports).__enter__()
