@@ -113,13 +113,17 @@ class Batch:
 
     def add(self, request: Request) -> None:
         """Add a read, write or script that needs no turn, or has got its turn."""
-        if request.kind == "read":
-            self._add_read(request)
-        elif request.kind == "write":
+        if request.kind == "write":
             self._add_write(request)
-        else:
+        elif request.kind == "script":
             track_reads(request)
             self._scripts.append(request)
+        elif self._service.blocked_clients.has_pops_in_flight:
+            # Blocked clients that are being served from the read's keys go first.
+            read = partial(self._resume_read, request)
+            self._service.blocked_clients.call_after_pops(request.commands_with_databases(), read)
+        else:
+            self._add_read(request)
 
     def _add_write(self, request: Request) -> None:
         if request.client.cache is not None:
@@ -130,20 +134,11 @@ class Batch:
         else:
             self._writes.requests.append(request)
 
-    def _add_read(self, request: Request) -> None:
-        """Queue a read, after any blocked clients that are being served from its keys."""
-        blocked_clients = self._service.blocked_clients
-        if blocked_clients.has_pops_in_flight:
-            read = partial(self._resume_read, request)
-            blocked_clients.call_after_pops(request.commands_with_databases(), read)
-        else:
-            self._queue_read(request)
-
     def _resume_read(self, request: Request) -> None:
-        self._queue_read(request)
+        self._add_read(request)
         self.step.schedule()
 
-    def _queue_read(self, request: Request) -> None:
+    def _add_read(self, request: Request) -> None:
         client = request.client
         if client.cache is not None:
             track_reads(request)

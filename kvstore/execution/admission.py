@@ -12,7 +12,7 @@ executes (permissions and free memory may have changed), and at EXEC. The except
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from functools import cache, reduce
 from itertools import repeat
 from operator import attrgetter, call
 from typing import Final, Literal, NamedTuple, TypeGuard
@@ -48,6 +48,7 @@ from kvstore.version import PROGRAM, USERS_LEVEL
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
+_ClientTest = Callable[[Client], bool]
 
 
 # ---- The conditions ----
@@ -66,7 +67,7 @@ class Condition(NamedTuple):
     # Returns True only if the check would now pass every command on this node.
     node_passes: Callable[[Service], bool] = lambda _: False
     # Returns True only if the check would now pass every command of this client.
-    client_passes: Callable[[Client], bool] | None = None
+    client_passes: _ClientTest | None = None
 
 
 def _check_database_numbers(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
@@ -272,13 +273,13 @@ class Shortcut:
     """Says whether simple commands may skip ``admit``, because every condition would pass them.
 
     A simple command is a write or a brief read whose admission does not depend on its arguments:
-    see ``simple_request_kind``. Only the event loop uses this class.
+    see ``simple_request_kind``. Only the event loop uses this class. It asks for every request, so
+    the two questions are callable fields, which cost less than methods.
     """
 
     def __init__(self, service: Service, conditions: Sequence[Condition] = CONDITIONS) -> None:
-        self._service = service
-        self._client_tests = [each.client_passes for each in conditions if each.client_passes]
-        self._node_tests = {
+        client_tests = [each.client_passes for each in conditions if each.client_passes]
+        node_tests = {
             kind: [
                 each.node_passes
                 for each in conditions
@@ -286,25 +287,19 @@ class Shortcut:
             ]
             for kind in ("read", "write")
         }
-        # The answers of ``is_open_for_kind`` since the last ``expire``.
-        self._is_open: dict[str, bool] = {}
-
-    def is_open_for_client(self, client: Client) -> bool:
-        """Whether the client passes all conditions that depend on who it is."""
-        for passes in self._client_tests:  # noqa: SIM110  # ``all`` costs three times as much
-            if not passes(client):
-                return False
-        return True
-
-    def is_open_for_kind(self, kind: str) -> bool:
-        """Whether this node passes all other conditions, for simple reads or for simple writes."""
-        if kind not in self._is_open:
-            self._is_open[kind] = _passes_all(self._node_tests[kind], self._service)
-        return self._is_open[kind]
+        # Says whether a client passes all conditions that depend on who it is.
+        self.is_open_for_client = reduce(_both, client_tests)
+        # Says whether this node passes all other conditions for simple commands of a kind, which is
+        # "read" or "write". The answer is cached until ``expire``.
+        self.is_open_for_kind = cache(lambda kind: _passes_all(node_tests[kind], service))
 
     def expire(self) -> None:
-        """Forget the cached state of the node. Call it in each iteration that has used the shortcut."""
-        self._is_open = {}
+        """Forget the cached answers. Call it in each iteration of the event loop that has asked."""
+        self.is_open_for_kind.cache_clear()
+
+
+def _both(first: _ClientTest, second: _ClientTest) -> _ClientTest:
+    return lambda client: first(client) and second(client)
 
 
 def _simple_specs(kind: str) -> Iterable[CommandSpec]:

@@ -87,10 +87,9 @@ def choose_route(
     # Between MULTI and EXEC, commands are queued instead of executed.
     may_skip_admission = may_batch and client.queue is None and shortcut.is_open_for_client(client)
 
-    is_columnar = type(received) in FAST_PATH_TYPES
     if (
         may_skip_admission
-        and is_columnar
+        and type(received) in FAST_PATH_TYPES
         and (request := _fast_path(connection, received, shortcut))
     ):
         return FAST_PATH, request
@@ -99,7 +98,7 @@ def choose_route(
         connection.items += parse_commands([*received])
     if not 0 < len(connection.items) <= REQUEST_COMMANDS_MAX:
         return THREAD, None
-    if may_skip_admission and (request := _take_simple(connection, shortcut, bool(received))):
+    if may_skip_admission and (request := _take_simple(connection, received, shortcut)):
         return SIMPLE, request
     if may_batch and (request := _take_admitted(connection)):
         return ADMITTED, request
@@ -124,25 +123,27 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
     return Request(client, commands, kind, connection)
 
 
-def _take_simple(connection: Connection, shortcut: Shortcut, is_one_recv: bool) -> Request | None:
+def _take_simple(
+    connection: Connection, received: Sequence[list[bytes]], shortcut: Shortcut
+) -> Request | None:
     """Take one fair-queue quantum of commands from ``connection.items``, if they are all simple.
 
-    ``is_one_recv`` says that the items came from a single recv, so they are complete and small.
+    Commands that were just ``received`` came from a single recv, so they are complete and small.
     """
-    client, service = connection.client, connection.client.service
     items: list[Any] = connection.items  # Those that are simple are ``Command`` objects.
     kind: Any = simple_request_kind(items[:1])
     if not (kind and shortcut.is_open_for_kind(kind)):
         return None
+    client = connection.client
     if client.is_readonly and kind == "read" and client.allows_stale_reads:
         return None  # A batch of reads always waits for a read barrier.
-    if client.wire_protocol == "lines" and not service.node.is_leader:
+    if client.wire_protocol == "lines" and not client.service.node.is_leader:
         return None  # A plain-text client must be redirected to the primary.
-    if not is_one_recv and connection.has_partial_request:
+    if not received and connection.has_partial_request:
         return None
     count, cost_s = first_quantum(client, items, kind)
     commands = items[:count]
-    size_bytes = 0 if is_one_recv else queued_commands_size_bound(commands)
+    size_bytes = 0 if received else queued_commands_size_bound(commands)
     if size_bytes > STEP_ITEM_BYTES_MAX:
         return None
     if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
@@ -151,8 +152,8 @@ def _take_simple(connection: Connection, shortcut: Shortcut, is_one_recv: bool) 
         )
     if count > 1 and not simple_request_kind(commands):
         return None
-    if count > 1 and kind == "write" and service.blocked_clients.count:
-        pipeline = service.blocked_clients.pipeline_splitter(client.database)
+    if count > 1 and kind == "write" and client.service.blocked_clients.count:
+        pipeline = client.service.blocked_clients.pipeline_splitter(client.database)
         if any(map(pipeline.must_split_before, commands)):
             return None  # Blocked clients must be served between these commands.
     request = Request(client, commands, kind, connection)

@@ -390,7 +390,7 @@ def test_write_on_a_clients_thread_is_bound_to_the_term_only_for_a_plain_text_cl
 ) -> None:
     """The leadership may end between that thread's check and its proposal."""
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr(server.reader._batch.shortcut, "is_open_for_kind", lambda *_: False)
+    monkeypatch.setattr(server.reader._batch.shortcut, "is_open_for_client", lambda *_: False)
     monkeypatch.setattr(node._core, "term", 1)
     monkeypatch.setattr(routing, "_fits_in_batch", lambda _: False)
     monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
