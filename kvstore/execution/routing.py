@@ -168,10 +168,10 @@ def _take_simple(
 def _take_admitted(connection: Connection) -> Request | None:
     """Admit the first request in ``connection.items``, and take it if the event loop can run it."""
     client, items = connection.client, connection.items
-    if not (client.service.node.is_leader or client.is_served_by_any_node):
-        return None
     if not _may_begin_store_request(client, items):
         return None
+    if not (client.service.node.is_leader or client.is_served_by_any_node):
+        return None  # The client must be redirected to the primary.
     first = items[0]
     spec = admit(client, first)
     if isinstance(spec, KVError) or isinstance(first, KVError):
