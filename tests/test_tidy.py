@@ -268,8 +268,10 @@ def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None
 
 # ---- Private members ---------------------------------------------------------------------------
 
-# These modules extend redis-py, Celery and RQ, and have to use private members of those libraries.
+# These modules use private members of redis-py and Celery that have the same names as some of ours.
 USES_PRIVATES_OF_LIBRARIES: Final = ("kvstore.redis.celery_tools", "kvstore.redis.prober")
+# These are public in spite of their underscore.
+NAMED_TUPLE_MEMBERS: Final = {"_asdict", "_fields", "_make", "_replace"}
 
 
 def _private_members(cls: ast.ClassDef) -> set[str]:
@@ -299,11 +301,7 @@ def test_no_class_uses_private_members_of_another() -> None:
             members.setdefault(node.name, set()).update(_private_members(node))
             names = (ast.unparse(base).partition("[")[0] for base in node.bases)
             bases.setdefault(node.name, set()).update({*names} - {node.name})
-    ours = set().union(*members.values()) - {
-        "_asdict",
-        "_make",
-        "_replace",
-    }  # Named tuples offer these.
+    ours = set().union(*members.values()) - NAMED_TUPLE_MEMBERS
 
     def inherited(name: str) -> set[str]:
         return members.get(name, set()).union(*map(inherited, bases.get(name, ())))
