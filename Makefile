@@ -45,34 +45,34 @@ races:  ## the fast tests while threads stall at random lines; SEED=2 for others
 	$(PYTHON) -m pytest -p tests.support.stalls --stall-seed $(SEED) -n 10 --dist worksteal -m "not (slow or proof or cluster)"
 
 mutants:  ## do CI's tests notice stores that are broken on purpose?
-	$(PYTHON) -m tests.mutants
+	$(PYTHON) -m tests.project.mutants
 
 SECONDS ?= 300
 fuzz:  ## changed bytes wherever bytes come in, for five minutes or SECONDS=60
 	$(PYTHON) -m tests.fuzzing --seconds $(SECONDS)
 
 chaos:  ## real nodes while everything around them fails, a minute for each class of faults
-	$(PYTHON) -m tests.chaos --class all --seconds 60
+	$(PYTHON) -m tests.cluster.chaos --class all --seconds 60
 
 chaos-smoke:  ## the three most important classes of faults, ten seconds each
-	$(PYTHON) -m tests.chaos --class kill,pause,partition --seconds 10
+	$(PYTHON) -m tests.cluster.chaos --class kill,pause,partition --seconds 10
 
 crash-points:  ## a node dies, or loses power, between any two changes of its disk; full disks
-	KV_TEST_EVERY_POINT=1 $(PYTHON) -m pytest tests/crash_points/test_crash_points.py tests/crash_points/test_disk_faults.py tests/crash_points/test_power_loss.py -v
+	KV_TEST_EVERY_POINT=1 $(PYTHON) -m pytest tests/cluster/crash_points/test_crash_points.py tests/cluster/crash_points/test_disk_faults.py tests/cluster/crash_points/test_power_loss.py -v
 
 ROUNDS ?= 100
 power-loss:  ## real nodes lose everything that was not synced, ROUNDS=100 times
-	KV_TEST_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest tests/crash_points/test_power_loss.py -v --timeout 0
+	KV_TEST_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest tests/cluster/crash_points/test_power_loss.py -v --timeout 0
 
 kubernetes:  ## the Helm chart's life cycle under a real control plane, as root; ONLY=drain for one scenario
-	$(PYTHON) -m tests.kubernetes -k "$(ONLY)"
+	$(PYTHON) -m tests.project.kubernetes -k "$(ONLY)"
 
 sim:  ## 1,000 simulated clusters on all cores, and which branches of the core they reached
-	$(PYTHON) -m tests.simulation.batch
+	$(PYTHON) -m tests.simulated.consensus.batch
 
 COUNT ?= 20
 whole-system:  ## the whole program on a simulated kernel: COUNT=20 seeds from SEED=1 on
-	$(PYTHON) -m tests.whole_system --seed $(SEED) --count $(COUNT)
+	$(PYTHON) -m tests.simulated.whole_system --seed $(SEED) --count $(COUNT)
 
 bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
 	$(PYTHON) -m benchmarks.compare

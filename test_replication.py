@@ -10,7 +10,7 @@ Rule 4: no test measures the machine. To show that something happens at once, a 
 that are far longer than it waits.
 Rule 5: a test shows its logs, and those of its nodes, only if it fails.
 
-``tests/`` has the unit tests, and ``tests/support/cluster.py`` starts the nodes.
+``tests/`` has the unit tests, and ``tests/support/processes/cluster.py`` starts the nodes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from raft.storage.wal import ReplicationLog
 from raft.transport.frames import Hello
 from raft.transport.links import PeerLink
 from raft.transport.listener import PeerListener
-from tests.support.cluster import (
+from tests.support.processes.cluster import (
     CLIENT_S,
     ENDLESS_TIMERS,
     SHORT_TIMERS,

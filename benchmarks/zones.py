@@ -4,7 +4,7 @@
 
 The application and three nodes are each 100 ms from the others (there and back), so that only the
 network counts. A figure is the median time of a request, divided by those 100 ms. ``kv-proxy`` runs
-beside the application. The delay comes from ``tests/chaos/links.py``, which needs Linux.
+beside the application. The delay comes from ``tests/cluster/chaos/links.py``, which needs Linux.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from benchmarks.harness.systems import (
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.settings.address import Address
-from tests.chaos.links import CLIENT, OUTSIDE, LinkConditions, Network
+from tests.cluster.chaos.links import CLIENT, OUTSIDE, LinkConditions, Network
 
 ROUND_TRIP_S: Final = 0.1
 _INCREMENT: Final = "EVAL return(redis.call('INCR',KEYS[1])) 1 counter"

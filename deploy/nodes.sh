@@ -1,6 +1,6 @@
 #!/bin/bash
 # Installs, configures, upgrades and restores nodes that run under systemd. It logs in to them as root with ssh.
-# docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md use it, and tests/guides runs it.
+# docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md use it, and tests/project/guides runs it.
 set -euo pipefail
 
 usage() {

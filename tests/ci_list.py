@@ -8,7 +8,7 @@ Rule 2: a case with the marker ``exhaustive`` always waits for the release. That
 thins its own matrix: see ``support/sampling.py``.
 Rule 3: the fast tests of every module run in CI, with the README's command.
 
-``conftest.py`` applies the list. ``test_ci.py`` checks it, also against the table of mutants.
+``conftest.py`` applies the list. ``project/test_ci.py`` checks it, also against the table of mutants.
 """
 
 from __future__ import annotations
@@ -22,38 +22,38 @@ CI_MARKERS: Final = "acceptance or not (slow or proof or cluster) or not exhaust
 
 IN_CI: Final = {
     "Most guarantees at once, in the two simulations and in one chaos run": """
-        chaos/test_chaos.py::test_cluster_when_faults_are_injected_then_clients_see_one_store[kill]
-        mutants/test_table.py::test_simulation_of_a_mutants_seed_breaks_no_invariant
-        simulation
-        whole_system
+        cluster/chaos/test_chaos.py::test_cluster_when_faults_are_injected_then_clients_see_one_store[kill]
+        project/mutants/test_table.py::test_simulation_of_a_mutants_seed_breaks_no_invariant
+        simulated/consensus
+        simulated/whole_system
     """,
     "G1: no acknowledged write is lost": """
-        crash_points/test_crash_points.py
-        crash_points/test_power_loss.py
+        cluster/crash_points/test_crash_points.py
+        cluster/crash_points/test_power_loss.py
         kvstore/persistence/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
         raft/driver
         raft/storage
     """,
     "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
-        kvstore/cluster/test_replica_reads.py
+        cluster/test_replica_reads.py
         kvstore/scripts
         kvstore/scripts/test_scheduler.py::test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts
         kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again
-        limits
+        cluster/limits
     """,
     "G3: there is no split brain": """
-        kvstore/cluster/test_cut_off_node.py
+        cluster/test_cut_off_node.py
         kvstore/bootstrap/test_bootstrap_matrix.py
         raft/test_node.py
     """,
     "G4: errors are clear, and a retry is applied once": """
-        kvstore/cluster/test_sessions.py
-        kvstore/cluster/test_three_nodes.py
+        cluster/test_sessions.py
+        cluster/test_three_nodes.py
         kvstore/execution/test_resume.py
         raft/requests
     """,
     "G5: an expired key never comes back": """
-        kvstore/cluster/test_cluster_time.py
+        cluster/test_cluster_time.py
         kvstore/state/test_levels.py
     """,
     "G6: all nodes have the same data": """
@@ -74,18 +74,18 @@ IN_CI: Final = {
         raft/transport
     """,
     "G9: upgrades, restores and other routine operations lose no data": """
-        kvstore/cluster/test_upgrades.py
-        manager
-        offered
-        whole_system/test_recovery_recipes.py
+        cluster/test_upgrades.py
+        kvstore/manager
+        compatibility/releases
+        simulated/whole_system/test_recovery_recipes.py
     """,
     "G10: nobody without the right does anything": """
         kvstore/access
-        kvstore/cluster/test_security.py
+        cluster/test_security.py
         kvstore/proxy/test_access.py
     """,
     "G11: clients of a living node, of kvstore.redis and of kv-proxy notice no failover": """
-        kvstore/cluster/test_any_node.py
+        cluster/test_any_node.py
         kvstore/proxy/test_cuts.py
         kvstore/proxy/test_failures.py
         kvstore/redis_client/test_failover.py
@@ -94,103 +94,103 @@ IN_CI: Final = {
         kvstore/feeds/blocking
     """,
     "G13: any node answers for the whole cluster": """
-        kvstore/cluster/test_cluster_query.py
+        cluster/test_cluster_query.py
         kvstore/server_commands
     """,
     "G14: a rule holds on every request path": """
-        request_paths
+        cluster/request_paths
     """,
     "G15: the status is never better than the truth": """
         kvstore/health
     """,
     "G16: what a client has set or begun holds, or ends with an error": """
-        disturbances
+        cluster/interrupted_clients
         kvstore/feeds
     """,
     "G17: load causes no failure, and no client waits without need": """
         kvstore/overload/test_fairness.py
         raft/core/test_automatic_transfers.py
-        waits
+        simulated/timer_waits
     """,
     "G18: trouble leaves no trace": """
-        crash_points/test_full_disk.py
-        whole_system/test_seeds.py
+        cluster/crash_points/test_full_disk.py
+        simulated/whole_system/test_seeds.py
     """,
     "G19: a cure does less harm than its trouble, and background work ends": """
         kvstore/backups
         kvstore/bootstrap
         kvstore/connections/test_login_limit.py
         kvstore/memory
-        whole_system/test_seeds.py
+        simulated/whole_system/test_seeds.py
     """,
     "G21: an idle connection costs nothing": """
         kvstore/connections/test_client_timeouts.py
         kvstore/proxy/test_pool.py
     """,
     "Commands, files and client libraries work as with Redis": """
-        differential
-        dumps
+        compatibility/redis_replies
+        compatibility/redis_files
         kvstore/data
         kvstore/data/engine/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does
-        libraries
+        compatibility/libraries
     """,
     "The package installs, and the README runs as printed": """
-        test_packaging.py
-        test_readme.py
+        project/test_packaging.py
+        project/test_readme.py
     """,
 }
 
 BEFORE_A_RELEASE: Final = {
     "The guides, the manual's commands, and the examples of older releases": """
-        guides/test_guides.py
-        offered/test_examples.py
-        offered/test_todays_examples.py::test_commands_of_a_page_succeed_from_top_to_bottom
-        offered/test_todays_examples.py::test_commands_of_a_released_page_that_has_changed_still_succeed
+        project/guides/test_guides.py
+        compatibility/releases/test_examples.py
+        compatibility/releases/test_todays_examples.py::test_commands_of_a_page_succeed_from_top_to_bottom
+        compatibility/releases/test_todays_examples.py::test_commands_of_a_released_page_that_has_changed_still_succeed
     """,
     "Other platforms and packages, and third-party programs": """
         kvstore/cli/test_kubernetes_hooks.py
         kvstore/django/test_tasks.py
         kvstore/feeds/psync/test_real_replica.py
         kvstore/testing/test_fixtures.py
-        libraries/queues/test_full_cluster.py
-        libraries/queues/test_queues.py
-        libraries/recipes/test_recipes.py
-        libraries/recipes/test_settings.py
-        libraries/test_node.py
-        libraries/test_proxy_examples.py
-        test_client_package.py
-        test_on_a_mac.py
-        test_packaging.py::test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide
-        test_raft_alone.py
+        compatibility/libraries/queues/test_full_cluster.py
+        compatibility/libraries/queues/test_queues.py
+        compatibility/libraries/recipes/test_recipes.py
+        compatibility/libraries/recipes/test_settings.py
+        compatibility/libraries/test_node.py
+        compatibility/libraries/test_proxy_examples.py
+        project/test_client_package.py
+        compatibility/test_on_a_mac.py
+        project/test_packaging.py::test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide
+        project/test_raft_alone.py
     """,
     "Whether the tests notice a store that is broken on purpose": """
-        chaos/test_chaos.py::test_store_that_loses_writes_does_not_pass
-        limits/test_matrix.py::test_recorded_verdicts_are_those_of_a_live_redis
-        limits/test_matrix.py::test_row_without_a_limit_does_its_work
-        mutants/test_mutants.py
-        simulation/test_simulation.py::test_simulation_reaches_every_branch_of_the_default_replication_policy
-        whole_system/test_mutants.py
+        cluster/chaos/test_chaos.py::test_store_that_loses_writes_does_not_pass
+        cluster/limits/test_matrix.py::test_recorded_verdicts_are_those_of_a_live_redis
+        cluster/limits/test_matrix.py::test_row_without_a_limit_does_its_work
+        project/mutants/test_mutants.py
+        simulated/consensus/test_simulation.py::test_simulation_reaches_every_branch_of_the_default_replication_policy
+        simulated/whole_system/test_mutants.py
     """,
     "Further runs of real nodes under load": """
-        chaos/test_busy_primary.py
-        chaos/test_early_failover.py
-        chaos/test_top.py
-        chaos/test_upgrades.py
-        crash_points/test_disk_faults.py
-        crash_points/test_full_disk.py::test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers
-        kvstore/cluster/test_large_values.py
-        kvstore/cluster/test_local_learner.py
-        kvstore/cluster/test_request_groups.py
-        kvstore/cluster/test_snapshots.py
-        kvstore/cluster/test_tracking.py::test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
+        cluster/chaos/test_busy_primary.py
+        cluster/chaos/test_early_failover.py
+        cluster/chaos/test_top.py
+        cluster/chaos/test_upgrades.py
+        cluster/crash_points/test_disk_faults.py
+        cluster/crash_points/test_full_disk.py::test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers
+        cluster/test_large_values.py
+        cluster/test_local_learner.py
+        cluster/test_request_groups.py
+        cluster/test_snapshots.py
+        cluster/test_tracking.py::test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
         kvstore/proxy/test_assumptions.py::test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one
         kvstore/proxy/test_assumptions.py::test_script_outlasts_a_neighbor_that_never_repeats_one
         kvstore/execution/test_resume_model.py
     """,
     "Further operations on real nodes": """
         kvstore/cli/test_memory.py
-        kvstore/cluster/test_joining.py
-        kvstore/cluster/test_witness.py
+        cluster/test_joining.py
+        cluster/test_witness.py
         kvstore/system/test_host_checks.py
         kvstore/persistence/test_small_disks.py
         kvstore/proxy/test_access.py::test_node_of_0_8_0_serves_exactly_once
@@ -199,21 +199,21 @@ BEFORE_A_RELEASE: Final = {
         kvstore/connections/test_server.py::test_address_when_all_have_moved_then_they_find_each_other_by_join
         kvstore/connections/test_server.py::test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong
         kvstore/testing/test_cluster.py
-        manager/test_backup.py
-        manager/test_export_import.py
-        manager/test_manager.py
-        manager/test_members.py
-        manager/test_nodes_started_by_hand.py
-        manager/test_operations.py
-        manager/test_point_in_time.py
-        manager/test_remote_cluster.py
-        manager/test_single_node.py
+        kvstore/manager/test_backup.py
+        kvstore/manager/test_export_import.py
+        kvstore/manager/test_manager.py
+        kvstore/manager/test_members.py
+        kvstore/manager/test_nodes_started_by_hand.py
+        kvstore/manager/test_operations.py
+        kvstore/manager/test_point_in_time.py
+        kvstore/manager/test_remote_cluster.py
+        kvstore/manager/test_single_node.py
     """,
     "Further comparisons with Redis": """
-        differential/test_differential.py::test_answers_are_those_of_redis
-        differential/test_effects.py
-        differential/test_pipelines.py
-        differential/test_proxy.py
+        compatibility/redis_replies/test_differential.py::test_answers_are_those_of_redis
+        compatibility/redis_replies/test_effects.py
+        compatibility/redis_replies/test_pipelines.py
+        compatibility/redis_replies/test_proxy.py
     """,
     "Large data, memory, and long sweeps": """
         kvstore/client/test_processes.py::test_interrupt_at_any_bytecode_of_a_write_then_comes_through_and_nothing_leaks
@@ -232,8 +232,8 @@ BEFORE_A_RELEASE: Final = {
         kvstore/persistence/test_state_db_damage.py
         kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated
         kvstore/persistence/test_temporary_files.py
-        request_paths/test_reference_cycles.py
-        simulation/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant
+        cluster/request_paths/test_reference_cycles.py
+        simulated/consensus/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant
     """,
 }
 

@@ -24,8 +24,8 @@ from kvstore.client.login import Login
 from kvstore.manager.node_client import use_login
 from tests.ci_list import is_left_to_the_release
 from tests.raft.support.fixtures import restless_threads as restless_threads
-from tests.support.fake_cluster import Pauses
-from tests.support.node_forks import fork_server_pids
+from tests.support.in_process.fake_cluster import Pauses
+from tests.support.processes.node_forks import fork_server_pids
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.times import TimeRecorder
 
@@ -35,7 +35,7 @@ sys.dont_write_bytecode = False
 
 # The README's command installs only what its own tests need. These are proofs.
 if find_spec("django") is None:
-    collect_ignore = ["kvstore/django/test_tasks.py", "libraries/test_python.py"]
+    collect_ignore = ["kvstore/django/test_tasks.py", "compatibility/libraries/test_python.py"]
 
 FAST_MARKERS = "not (slow or proof or cluster)"
 # How a module begins that has none of the tests of the README's command.
@@ -48,21 +48,21 @@ GRACE_S = 60.0
 # These modules take minutes, so they begin first: at the end, one would leave a core idle. Those that
 # mostly wait alternate with those that compute.
 LONGEST = (
-    "tests/mutants/test_mutants.py",
-    "tests/offered/test_examples.py",
-    "tests/test_on_a_mac.py",
-    "tests/guides/test_guides.py",
-    "tests/whole_system/test_seeds.py",
-    "tests/test_readme.py",
-    "tests/mutants/test_table.py",
-    "tests/test_packaging.py",
-    "tests/limits/test_matrix.py",
-    "tests/chaos/test_chaos.py",
-    "tests/simulation/test_simulation.py",
-    "tests/waits/test_matrix.py",
-    "tests/kvstore/cluster/test_upgrades.py",
-    "tests/whole_system/test_recovery_recipes.py",
-    "tests/request_paths/test_key_access.py",
+    "tests/project/mutants/test_mutants.py",
+    "tests/compatibility/releases/test_examples.py",
+    "tests/compatibility/test_on_a_mac.py",
+    "tests/project/guides/test_guides.py",
+    "tests/simulated/whole_system/test_seeds.py",
+    "tests/project/test_readme.py",
+    "tests/project/mutants/test_table.py",
+    "tests/project/test_packaging.py",
+    "tests/cluster/limits/test_matrix.py",
+    "tests/cluster/chaos/test_chaos.py",
+    "tests/simulated/consensus/test_simulation.py",
+    "tests/simulated/timer_waits/test_matrix.py",
+    "tests/cluster/test_upgrades.py",
+    "tests/simulated/whole_system/test_recovery_recipes.py",
+    "tests/cluster/request_paths/test_key_access.py",
 )
 
 

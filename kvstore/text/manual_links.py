@@ -1,7 +1,7 @@
 """What messages tell users to type or to read, and the layout of ``--help``.
 
 In a clone, programs and pages are named as its files. An installed copy names its commands, and
-``kv-cluster manual``. ``tests/test_manual.py`` checks that every page and section is there.
+``kv-cluster manual``. ``tests/project/test_manual.py`` checks that every page and section is there.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from kvstore.errors import KVError, NotPrimaryError
-from tests.support.cluster import Cluster, eventually
+from tests.support.processes.cluster import Cluster, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

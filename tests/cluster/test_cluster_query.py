@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
-from tests.support.cluster import ENDLESS_TIMERS, NO_ELECTIONS, Cluster, RespConnection
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import ENDLESS_TIMERS, NO_ELECTIONS, Cluster, RespConnection
+from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

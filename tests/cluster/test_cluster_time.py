@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.support.cluster import SHORT_TIMERS
-from tests.whole_system.cluster import Cluster, Node, eventually
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS
 
 pytestmark = pytest.mark.proof
 

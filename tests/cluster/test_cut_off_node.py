@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from tests.whole_system.cluster import Cluster
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -16,7 +16,14 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.settings.config import EXIT_CONFIG
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
-from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, ask, eventually
+from tests.support.processes.cluster import (
+    SHORT_TIMERS,
+    STEADY_TIMERS,
+    Cluster,
+    Process,
+    ask,
+    eventually,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -15,10 +15,10 @@ import redis
 
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.version import PROGRAM
-from tests.chaos.links import LinkConditions, Network
-from tests.chaos.stage import ChaosCluster
-from tests.support.cluster import Cluster, RespConnection, TermWatch
-from tests.support.older_server import older_program
+from tests.cluster.chaos.links import LinkConditions, Network
+from tests.cluster.chaos.stage import ChaosCluster
+from tests.support.processes.cluster import Cluster, RespConnection, TermWatch
+from tests.support.processes.older_server import older_program
 from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

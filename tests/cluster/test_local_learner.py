@@ -11,7 +11,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.text.progress_reports import silent
-from tests.support.cluster import ANSWER_S, STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import ANSWER_S, STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 
 from kvstore.testing import Cluster, Node
-from tests.support.cluster import NO_ELECTIONS, STEADY_TIMERS, RespConnection, eventually
+from tests.support.processes.cluster import NO_ELECTIONS, STEADY_TIMERS, RespConnection, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

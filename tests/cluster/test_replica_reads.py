@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import NoPrimaryError, NotPrimaryError
-from tests.support.cluster import SHORT_TIMERS, RespConnection, ask, eventually
-from tests.whole_system.cluster import Cluster, Node
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, Node
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS, RespConnection, ask, eventually
 
 pytestmark = pytest.mark.proof
 

@@ -12,7 +12,7 @@ import pytest
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from tests.support.cluster import STEADY_TIMERS, Cluster, RespConnection
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster, RespConnection
 
 PUSH: Final = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
 # Each pushes one more number.

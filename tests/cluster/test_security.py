@@ -22,7 +22,7 @@ from raft.core.messages import VoteRequest
 from raft.transport.frames import Hello, encode_handshake, encode_message
 from raft.transport.handshake import receive_handshake
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

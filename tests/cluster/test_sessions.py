@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import SHORT_TIMERS, Answer, Cluster, LineConnection
+from tests.support.processes.cluster import SHORT_TIMERS, Answer, Cluster, LineConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

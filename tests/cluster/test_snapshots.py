@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = pytest.mark.cluster
 

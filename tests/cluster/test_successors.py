@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from tests.whole_system.cluster import Cluster, Node, eventually
-from tests.whole_system.connections import Error
-from tests.whole_system.history import history
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -11,7 +11,7 @@ import pytest
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import NoPrimaryError, NotPrimaryError, OutcomeUnknownError
 from kvstore.protocol.resp import encode_request
-from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

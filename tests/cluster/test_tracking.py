@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
-from tests.support.cluster import STEADY_TIMERS, Cluster, RespConnection
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster, RespConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

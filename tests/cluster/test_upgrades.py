@@ -19,8 +19,8 @@ from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, RELEASED, sampled
-from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster
+from tests.support.processes.older_server import older_program
 from tests.support.program import copy_program
 
 LONG = "long " * 20_000  # which older versions keep whole

@@ -27,7 +27,7 @@ from kvstore.text.progress_reports import silent
 from raft.core.membership import Identity, Member
 from raft.status import MemberStatus, NodeStatus
 from tests.kvstore.health.stage import provokes
-from tests.support.cluster import STEADY_TIMERS, Cluster, Process
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster, Process
 
 WITNESS = "node3"
 FULL = "node1", "node2"

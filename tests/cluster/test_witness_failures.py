@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvstore.redis import Redis
-from tests.support.cluster import SHORT_TIMERS
-from tests.whole_system.cluster import WAIT_S, Cluster, Node, eventually
-from tests.whole_system.kernel.network import network
-from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import WAIT_S, Cluster, Node, eventually
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS
 
 pytestmark = pytest.mark.proof
 

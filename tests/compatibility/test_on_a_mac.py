@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
-from tests.support.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 from tests.support.program import ROOT, run_program
 
 MAC: Final = str(ROOT / "tests/support/mac")
 FAST: Final = "not (slow or proof or cluster)"
-PACKAGES: Final = ("raft", "kvstore", "manager")
+PACKAGES: Final = ("raft", "kvstore", "cluster")
 PARTS: Final = 7  # of the modules of their tests
 
 

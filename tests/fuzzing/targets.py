@@ -118,8 +118,8 @@ from tests.raft.support.log_files import (
     write_log,
 )
 from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B, C, decode, decoder
-from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster
 from tests.support.rdb_values import VALUES
 from tests.support.states import (
     NOW,

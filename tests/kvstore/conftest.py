@@ -14,10 +14,13 @@ from kvstore.data.engine.paged_list import PagedCounts, PagedList
 from kvstore.manager.ports import find_free_ports
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import STEADY_TIMERS, Cluster
-from tests.support.fake_cluster import FakeCluster
-from tests.support.prompt_node import PromptNode, serving
-from tests.support.single_node import SingleNode
+from tests.support.in_process.fake_cluster import FakeCluster
+from tests.support.in_process.prompt_node import PromptNode, serving
+from tests.support.processes.cluster import SingleNode
+from tests.support.processes.fixtures import refusing_trio as refusing_trio
+from tests.support.processes.fixtures import shared_refusing_trio as shared_refusing_trio
+from tests.support.processes.fixtures import shared_trio as shared_trio
+from tests.support.processes.fixtures import trio as trio
 
 
 @pytest.fixture
@@ -70,33 +73,6 @@ def start(tmp_path: Path) -> Iterator[Callable[..., SingleNode]]:
 
     for node in nodes:
         node.kill()
-
-
-@pytest.fixture(scope="module")
-def shared_trio() -> Iterator[Cluster]:
-    """Three nodes for all tests of a module."""
-    with Cluster(*STEADY_TIMERS) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def shared_refusing_trio() -> Iterator[Cluster]:
-    """Three nodes for all tests of a module, of which only the primary serves clients."""
-    with Cluster(*STEADY_TIMERS, "--secondaries", "refuse") as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def refusing_trio(shared_refusing_trio: Cluster) -> Cluster:
-    shared_refusing_trio.heal()
-    return shared_refusing_trio
-
-
-@pytest.fixture
-def trio(shared_trio: Cluster) -> Cluster:
-    """Three nodes, all healthy when the test begins."""
-    shared_trio.heal()
-    return shared_trio
 
 
 @pytest.fixture

@@ -110,8 +110,8 @@ def test_program_when_another_package_has_a_name_of_ours_then_names_it(
     [
         ("benchmarks.compare", "compare.py", "psutil", "requirements.txt"),
         ("benchmarks.overload", "overload.py", "redis", "requirements-dev.txt"),
-        ("tests.chaos", "chaos", "redis", "requirements-dev.txt"),
-        ("tests.simulation.batch", "batch.py", "coverage", "requirements-dev.txt"),
+        ("tests.cluster.chaos", "chaos", "redis", "requirements-dev.txt"),
+        ("tests.simulated.consensus.batch", "batch.py", "coverage", "requirements-dev.txt"),
     ],
 )
 def test_developers_program_when_a_package_is_missing_then_says_what_to_install(

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests import ci_list
-from tests.mutants.table import MUTANTS
+from tests.project.mutants.table import MUTANTS
 from tests.support.program import ROOT, run_program
 from tests.support.sampling import SEED_FILE, SEED_VARIABLE, run_seed
 
@@ -153,8 +153,8 @@ def test_list_leaves_out_only_modules_and_tests_that_exist() -> None:
 @pytest.mark.parametrize(
     ("test", "is_left_out"),
     [
-        ("tests/guides/test_guides.py::test_any[docs/a.md::b]", True),
-        ("tests/guides/test_new.py::test_any", False),
+        ("tests/project/guides/test_guides.py::test_any[docs/a.md::b]", True),
+        ("tests/project/guides/test_new.py::test_any", False),
         ("tests/new/test_new.py::TestAny::test_any", False),
     ],
 )

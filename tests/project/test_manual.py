@@ -11,7 +11,7 @@ import pytest
 from kvstore.cli.manual import pages, search, sections, show_manual
 from kvstore.health.codes import Code
 from kvstore.text import manual_links
-from tests.offered.examples import git
+from tests.compatibility.releases.examples import git
 from tests.raft.support.released import RELEASED
 from tests.support.program import ROOT, sources
 

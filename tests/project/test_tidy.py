@@ -247,7 +247,7 @@ def test_store_uses_raft_only_through_its_node() -> None:
 
 
 def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None:
-    """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/test_raft_alone.py``."""
+    """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/project/test_raft_alone.py``."""
     allowed = ("raft", "tests.raft", "pytest", "hypothesis", "trustme", *sys.stdlib_module_names)
     allowed += ("cryptography",)  # it comes with trustme
     allowed += ("raft_frames",)  # in the text of a program that runs beside version 0.1.0

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from kvstore.manager.ports import find_free_ports
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 
 @contextmanager

@@ -4,7 +4,7 @@ They look like tuning, and are not: nodes compare the hashes of their blocks, an
 differently stops serving. During an upgrade, nodes of two versions compare theirs.
 
 Rule: none of them changes, except with a new level (``kvstore/version.py``). Then the former number
-stays for clusters that have not reached it. ``tests/offered`` has a recorded log, and knows the
+stays for clusters that have not reached it. ``tests/compatibility/releases`` has a recorded log, and knows the
 hash.
 """
 

@@ -1,20 +1,20 @@
 """The fault classes: the rounds of each, and the cluster in which they run.
 
-``python -m tests.chaos --list`` prints them.
+``python -m tests.cluster.chaos --list`` prints them.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from tests.chaos import sickness
-from tests.chaos.faults import clients, disk_stall, kill, partition, pause, refuse, reset
-from tests.chaos.stage import FaultClass
+from tests.cluster.chaos import sickness
+from tests.cluster.chaos.faults import clients, disk_stall, kill, partition, pause, refuse, reset
+from tests.cluster.chaos.stage import FaultClass
 from tests.support.program import ROOT
 
 # A server that is patched: its disk can hang.
-FAILPOINT_SERVER: Final = ROOT / "tests/crash_points/failpoint_server.py"
-TROUBLED_SERVER: Final = ROOT / "tests/chaos/faulty_disk_server.py"  # or be slow, or full
+FAILPOINT_SERVER: Final = ROOT / "tests/cluster/crash_points/failpoint_server.py"
+TROUBLED_SERVER: Final = ROOT / "tests/cluster/chaos/faulty_disk_server.py"  # or be slow, or full
 SMALL_LOG: Final = ("--max-log", "1MiB")
 # A node lowers this by itself if the system allows it fewer open files.
 MANY_CLIENTS: Final = ("--max-clients", "11000")

@@ -15,7 +15,7 @@ from redis import RedisError
 from kvstore.client import KVStoreClient
 from kvstore.redis import Redis
 from kvstore.settings.address import Address
-from tests.chaos.workloads import Observations, Workload
+from tests.cluster.chaos.workloads import Observations, Workload
 
 FAILOVER_S: Final = 120.0  # longer than any outage
 WAIT_S: Final = 1.0

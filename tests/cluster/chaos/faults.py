@@ -1,6 +1,6 @@
 """Rounds of chaos in which processes, disks, links and clients fail.
 
-``tests/chaos/stage.py`` says what a round is, and what it may do.
+``tests/cluster/chaos/stage.py`` says what a round is, and what it may do.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Final
 
 import psutil
 
-from tests.chaos.links import CLIENT
-from tests.chaos.stage import CUT, ELECTION_TIMEOUT_S, CannotTestError, Stage, end_processes
-from tests.support.cluster import ANSWER_S, RespConnection
+from tests.cluster.chaos.links import CLIENT
+from tests.cluster.chaos.stage import CUT, ELECTION_TIMEOUT_S, CannotTestError, Stage, end_processes
+from tests.support.processes.cluster import ANSWER_S, RespConnection
 
 IDLE_COUNT: Final = 10_000
 IDLE_THREADS: Final = 8

@@ -1,6 +1,6 @@
 """The server, patched by tests: the disk of its log can be slow or full, and can hang.
 
-KV_TEST_DISK names a directory, as for ``tests/crash_points/failpoint_server.py``. The disk is slow while
+KV_TEST_DISK names a directory, as for ``tests/cluster/crash_points/failpoint_server.py``. The disk is slow while
 that has a file ``PID.slow``, far slower with ``PID.crawling``, and full with ``PID.full``.
 """
 
@@ -15,11 +15,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 import kv_store_server
 from raft.storage import wal
-from tests.crash_points.failpoint_server import DISK, inject_disk_faults
+from tests.cluster.crash_points.failpoint_server import DISK, inject_disk_faults
 
 # About an SD card.
 SLOW_WRITE_S: Final = 0.02

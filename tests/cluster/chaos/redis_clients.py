@@ -38,8 +38,8 @@ from redis.sentinel import Sentinel
 
 from kvstore.client import KVStoreClient
 from kvstore.settings.address import Address
-from tests.chaos.stage import ChaosCluster
-from tests.chaos.workloads import Observations, Workload
+from tests.cluster.chaos.stage import ChaosCluster
+from tests.cluster.chaos.workloads import Observations, Workload
 from tests.support.program import ROOT
 
 LIBRARIES: Final = ("ioredis", "node-redis")
@@ -276,7 +276,7 @@ def node_programs(directory: Path) -> Mapping[str, Sequence[object]]:
     """A program for each library for Node.js, fetched into this directory; none if npm is not there."""
     if not shutil.which("npm"):
         return {}
-    shutil.copy(ROOT / "tests/libraries/package.json", directory)
+    shutil.copy(ROOT / "tests/compatibility/libraries/package.json", directory)
     program = shutil.copy(Path(__file__).with_name("plain.mjs"), directory)
     subprocess.run(
         ["npm", "install", "--no-audit", "--no-fund", "--silent"], cwd=directory, check=True

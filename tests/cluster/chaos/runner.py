@@ -1,7 +1,7 @@
 """Injects faults into real nodes under load, and checks what their clients saw.
 
-    python -m tests.chaos --class kill,pause --seconds 60 --seed 7
-    python -m tests.chaos --list                                    # what each class does
+    python -m tests.cluster.chaos --class kill,pause --seconds 60 --seed 7
+    python -m tests.cluster.chaos --list                                    # what each class does
 
 Rule 1: a run passes only if enough happened. It is *invalid*, with exit status 2, if clients had
 too few answers, or if the check of a history had to be given up.
@@ -10,8 +10,8 @@ acknowledged write, and hold no more files and threads than at the start.
 Rule 3: a run that does not pass keeps its histories, and the nodes' directories and logs, and says
 where.
 
-The clients are in ``tests/chaos/workloads.py``, the classes of faults in
-``tests/chaos/classes.py``.
+The clients are in ``tests/cluster/chaos/workloads.py``, the classes of faults in
+``tests/cluster/chaos/classes.py``.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ import psutil
 
 from kvstore.errors import BusyError, NoPrimaryError
 from kvstore.text.progress_reports import silent
-from tests.chaos.classes import CLASSES
-from tests.chaos.exactly_once import ExactlyOnce
-from tests.chaos.links import CLIENT, ENCRYPTED, Network
-from tests.chaos.redis_clients import PlainClients, node_programs
-from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Stage, repeat
-from tests.chaos.workers import Workers
-from tests.chaos.workloads import WORKLOADS, Load, Observations
-from tests.support.cluster import TermWatch, eventually
+from tests.cluster.chaos.classes import CLASSES
+from tests.cluster.chaos.exactly_once import ExactlyOnce
+from tests.cluster.chaos.links import CLIENT, ENCRYPTED, Network
+from tests.cluster.chaos.redis_clients import PlainClients, node_programs
+from tests.cluster.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Stage, repeat
+from tests.cluster.chaos.workers import Workers
+from tests.cluster.chaos.workloads import WORKLOADS, Load, Observations
+from tests.support.processes.cluster import TermWatch, eventually
 
 # How many answers clients must have had, for each second that was asked for. On a slow machine the
 # run goes on until they have them, but at most this many times as long.
@@ -289,7 +289,7 @@ def describe(fault: FaultClass) -> str:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.cluster.chaos", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     names = ", ".join(fault.name for fault in CLASSES)
     parser.add_argument(

@@ -5,7 +5,7 @@ primary may also stay, for example if it is busy, or during the pause after a tr
 ``FaultClass.logged`` says which early failovers a run must show. Unlike most classes, these run with
 the default timers.
 
-``tests/chaos/stage.py`` says what a round is, and what it may do.
+``tests/cluster/chaos/stage.py`` says what a round is, and what it may do.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from tests.chaos.links import ENCRYPTED, HEALTHY, Link, LinkConditions
-from tests.chaos.stage import CUT, Stage
-from tests.support.cluster import eventually
+from tests.cluster.chaos.links import ENCRYPTED, HEALTHY, Link, LinkConditions
+from tests.cluster.chaos.stage import CUT, Stage
+from tests.support.processes.cluster import eventually
 
 # Longer than the default election timeout, and than the evidence that a slow primary needs.
 PRIMARY_SICK_S_MAX: Final = 10.0

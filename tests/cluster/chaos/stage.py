@@ -7,7 +7,7 @@ A round is a function that takes a ``Stage`` and makes something fail. The round
 Rule 1: a round begins with a healthy cluster, and ``repeat`` heals the cluster afterwards.
 Rule 2: faults come from outside, as in life: signals, limits of the system, bad links, hostile
 clients. Only for disks that hang, or are slow or full, the server is patched
-(``tests/crash_points/failpoint_server.py``, ``faulty_disk_server.py``).
+(``tests/cluster/crash_points/failpoint_server.py``, ``faulty_disk_server.py``).
 Rule 3: a round never takes from a majority what Raft needs a majority to keep.
 """
 
@@ -33,10 +33,10 @@ from kvstore.manager.certificates import write_certificates
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import silent
-from tests.chaos.links import OUTSIDE, Link, LinkConditions, Network
-from tests.crash_points.failpoint_server import DISK
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Answer, Cluster
-from tests.support.node_forks import spawn_node
+from tests.cluster.chaos.links import OUTSIDE, Link, LinkConditions, Network
+from tests.cluster.crash_points.failpoint_server import DISK
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Answer, Cluster
+from tests.support.processes.node_forks import spawn_node
 
 SYS_PIDFD_OPEN: Final = 434  # the number of Linux' system call
 ELECTION_TIMEOUT_S: Final = 1.0

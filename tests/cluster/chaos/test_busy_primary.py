@@ -8,8 +8,8 @@ from typing import Final
 import pytest
 
 from kvstore.errors import KVError, OutcomeUnknownError
-from tests.chaos.workloads import WORKLOADS, Load, Observations
-from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection
+from tests.cluster.chaos.workloads import WORKLOADS, Load, Observations
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -23,11 +23,11 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from raft.transport.frames import Hello, encode_handshake
-from tests.chaos import runner, workloads
-from tests.chaos.classes import CLASSES
-from tests.chaos.exactly_once import ExactlyOnce
-from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
-from tests.chaos.redis_clients import (
+from tests.cluster.chaos import runner, workloads
+from tests.cluster.chaos.classes import CLASSES
+from tests.cluster.chaos.exactly_once import ExactlyOnce
+from tests.cluster.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
+from tests.cluster.chaos.redis_clients import (
     CHANGED,
     MAJORITY_S,
     STALLED_S,
@@ -35,11 +35,11 @@ from tests.chaos.redis_clients import (
     PlainClients,
     wrong_counts,
 )
-from tests.chaos.runner import Result, run
-from tests.chaos.stage import CUT, ChaosCluster, FaultClass, Stage
-from tests.chaos.workers import Workers
-from tests.chaos.workloads import Observations, Queues, StaleReads
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.cluster.chaos.runner import Result, run
+from tests.cluster.chaos.stage import CUT, ChaosCluster, FaultClass, Stage
+from tests.cluster.chaos.workers import Workers
+from tests.cluster.chaos.workloads import Observations, Queues, StaleReads
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.sampling import sample
 
 SMOKE = sample(("kill", "pause", "partition"), every=3)

@@ -9,13 +9,13 @@ from typing import Final
 
 import pytest
 
-from tests.chaos import runner
-from tests.chaos.classes import EARLY, SILENT_LEADER
-from tests.chaos.runner import run
-from tests.chaos.sickness import frozen, mute, power_off
-from tests.chaos.stage import FaultClass
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.older_server import older_program
+from tests.cluster.chaos import runner
+from tests.cluster.chaos.classes import EARLY, SILENT_LEADER
+from tests.cluster.chaos.runner import run
+from tests.cluster.chaos.sickness import frozen, mute, power_off
+from tests.cluster.chaos.stage import FaultClass
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

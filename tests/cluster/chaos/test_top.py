@@ -8,13 +8,13 @@ from contextlib import closing
 import pytest
 
 import cluster_manager
-from tests.chaos.classes import TROUBLED_SERVER
-from tests.chaos.links import LinkConditions, Network
-from tests.chaos.stage import ChaosCluster, Stage
-from tests.support.cluster import ENDLESS_TIMERS, eventually
-from tests.whole_system.cluster import Cluster
-from tests.whole_system.kernel.network import network as simulated_network
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.cluster.chaos.classes import TROUBLED_SERVER
+from tests.cluster.chaos.links import LinkConditions, Network
+from tests.cluster.chaos.stage import ChaosCluster, Stage
+from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.kernel.network import network as simulated_network
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import ENDLESS_TIMERS, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

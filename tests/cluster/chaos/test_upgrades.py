@@ -16,13 +16,13 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.server_commands.admin_commands import NO_WITNESS_YET
 from kvstore.text.progress_reports import silent
 from kvstore.version import PROGRAM
-from tests.chaos.links import INSIDE, Network
-from tests.chaos.redis_clients import PlainClients
-from tests.chaos.stage import ChaosCluster
-from tests.chaos.workloads import Load, Observations
+from tests.cluster.chaos.links import INSIDE, Network
+from tests.cluster.chaos.redis_clients import PlainClients
+from tests.cluster.chaos.stage import ChaosCluster
+from tests.cluster.chaos.workloads import Load, Observations
 from tests.raft.support.released import RELEASED, sampled
-from tests.support.cluster import SHORT_TIMERS, Process, ask
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import SHORT_TIMERS, Process, ask
+from tests.support.processes.older_server import older_program
 
 SEED: Final = 7
 # A program with the client library of the release, as ``PlainClients`` wants it.

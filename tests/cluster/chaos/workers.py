@@ -23,10 +23,10 @@ from redis.retry import Retry
 
 from kvstore.client import KVStoreClient
 from kvstore.settings.address import Address
-from tests.chaos.redis_clients import ANSWER_S, Call, PlainClients
-from tests.chaos.stage import ELECTION_TIMEOUT_S, ChaosCluster
-from tests.chaos.workloads import Observations
-from tests.support.cluster import eventually
+from tests.cluster.chaos.redis_clients import ANSWER_S, Call, PlainClients
+from tests.cluster.chaos.stage import ELECTION_TIMEOUT_S, ChaosCluster
+from tests.cluster.chaos.workloads import Observations
+from tests.support.processes.cluster import eventually
 
 QUEUE: Final = "tasks"
 WAIT_S: Final = 1.0

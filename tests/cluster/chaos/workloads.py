@@ -33,7 +33,6 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
-from tests.support.cluster import RespConnection
 from tests.support.linearizability import (
     Kind,
     Operation,
@@ -43,6 +42,7 @@ from tests.support.linearizability import (
     check_counter,
     check_registers,
 )
+from tests.support.processes.cluster import RespConnection
 
 # Longer than an election with short timers, so that few outcomes are unknown.
 ANSWER_S: Final = 3.0

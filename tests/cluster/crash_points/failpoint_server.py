@@ -1,6 +1,6 @@
 """The server, patched by tests: it can die at any step, and its disk can hang or fail.
 
-    KV_TEST_FAILPOINT="save-committed" python tests/crash_points/failpoint_server.py --primary ...
+    KV_TEST_FAILPOINT="save-committed" python tests/cluster/crash_points/failpoint_server.py --primary ...
 
 The process kills itself with SIGKILL when it comes to the named step:
 
@@ -34,7 +34,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, NoReturn
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT))
 
 import kv_store_server  # noqa: E402

@@ -1,8 +1,8 @@
 """A node crashes between any two disk operations, and nothing is lost.
 
-``tests/crash_points/failpoint_server.py`` has the steps, and runs as the node. Some tests have only
+``tests/cluster/crash_points/failpoint_server.py`` has the steps, and runs as the node. Some tests have only
 one node: it can't copy from others, so each write that it answered must be on its own disk. What
-dies while it installs a state loses its power too, in ``tests/crash_points/test_power_loss.py``.
+dies while it installs a state loses its power too, in ``tests/cluster/crash_points/test_power_loss.py``.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import pytest
 
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
-from tests.crash_points.failpoint_server import VARIABLE, points
-from tests.support.cluster import (
+from tests.cluster.crash_points.failpoint_server import VARIABLE, points
+from tests.support.processes.cluster import (
     STEADY_TIMERS,
     WAIT_TIMEOUT_S,
     Cluster,

@@ -16,9 +16,9 @@ import pytest
 
 from kvstore.errors import NoSpaceError, OutOfMemoryError
 from kvstore.protocol.replies import Reply
-from tests.crash_points.failpoint_server import DISK
-from tests.crash_points.test_crash_points import EVERY_POINT
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.cluster.crash_points.failpoint_server import DISK
+from tests.cluster.crash_points.test_crash_points import EVERY_POINT
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -18,8 +18,8 @@ import pytest
 from kvstore.errors import KVError, NoSpaceError
 from raft.driver.snapshots import FULL_DISK_SAVE_INTERVAL_S
 from raft.util.clock import RealDeadline
-from tests.crash_points.test_disk_faults import MIB, alarm, small_disk
-from tests.support.cluster import ENDLESS_TIMERS, SHORT_TIMERS, Cluster, RespConnection
+from tests.cluster.crash_points.test_disk_faults import MIB, alarm, small_disk
+from tests.support.processes.cluster import ENDLESS_TIMERS, SHORT_TIMERS, Cluster, RespConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -12,11 +12,11 @@ from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.persistence import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
-from tests.crash_points.test_crash_points import SMALL_LOG, Writes
-from tests.support.cluster import SHORT_TIMERS, RespConnection
-from tests.whole_system.cluster import Cluster, Node, eventually
-from tests.whole_system.kernel.processes import own_program
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.cluster.crash_points.test_crash_points import SMALL_LOG, Writes
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.kernel.processes import own_program
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS, RespConnection
 
 pytestmark = pytest.mark.proof
 

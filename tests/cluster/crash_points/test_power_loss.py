@@ -1,6 +1,6 @@
 """Real nodes lose power, and every acknowledged write is still there.
 
-``tests/crash_points/power_loss.py`` decides what the disks have then. `make power-loss` runs many
+``tests/cluster/crash_points/power_loss.py`` decides what the disks have then. `make power-loss` runs many
 rounds, `make proofs` a few. A failure names its seed: ``KV_TEST_SEED`` repeats the choices, but not
 the timing.
 """
@@ -27,15 +27,15 @@ from kvstore.state.store import KeyValueStore
 from raft.core.entries import EntryKind
 from raft.driver.bootstrap import reconcile_log
 from raft.storage.wal import ReplicationLog
-from tests.crash_points.failpoint_server import VARIABLE
-from tests.crash_points.power_loss import (
+from tests.cluster.crash_points.failpoint_server import VARIABLE
+from tests.cluster.crash_points.power_loss import (
     DiskDirectory,
     compile_recorder,
     contents,
     fill,
     replay_journal,
 )
-from tests.crash_points.test_crash_points import (
+from tests.cluster.crash_points.test_crash_points import (
     APPEND,
     CUT,
     EVERY_POINT,
@@ -46,7 +46,7 @@ from tests.crash_points.test_crash_points import (
     SMALL_LOG,
     Writes,
 )
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.states import read_one
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from kvstore.state.store import READ_MAX
-from tests.support.local_cluster import Client, LocalCluster, Node
+from tests.support.in_process.local_cluster import Client, LocalCluster, Node
 
 LONG_LIST: Final = "long-list"  # too long to be read under the store's lock
 LONG_LIST_LENGTH: Final = READ_MAX + 1

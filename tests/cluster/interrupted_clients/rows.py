@@ -18,8 +18,8 @@ from unittest.mock import patch
 from kvstore.errors import KVError
 from kvstore.execution import retrying_runner
 from raft.core.messages import HashReport
-from tests.disturbances.stage import Proxy
-from tests.support.local_cluster import Client, LocalCluster, Node
+from tests.cluster.interrupted_clients.stage import Proxy
+from tests.support.in_process.local_cluster import Client, LocalCluster, Node
 
 PASSWORD: Final = "a-long-password"
 

@@ -1,6 +1,6 @@
 """The nodes and proxies of these tests, on the simulator.
 
-The nodes are those of ``tests/support/local_cluster.py``, because the rows and columns decide when a
+The nodes are those of ``tests/support/in_process/local_cluster.py``, because the rows and columns decide when a
 node times out, and which messages it loses. They share one simulated process. Each proxy has its own.
 """
 
@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvstore.proxy import command_line
-from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
-from tests.support.proxy import PATIENT
-from tests.whole_system.cluster import LARGE_DISK_BYTES, PROXY_PORT, eventually
-from tests.whole_system.kernel.disks import Disk
-from tests.whole_system.kernel.network import LOOPBACK
-from tests.whole_system.kernel.processes import Program, own_program
+from tests.simulated.whole_system.cluster import LARGE_DISK_BYTES, PROXY_PORT, eventually
+from tests.simulated.whole_system.kernel.disks import Disk
+from tests.simulated.whole_system.kernel.network import LOOPBACK
+from tests.simulated.whole_system.kernel.processes import Program, own_program
+from tests.support.in_process.local_cluster import Client, LocalCluster, Node, local_cluster
+from tests.support.processes.proxy import PATIENT
 
 
 @contextmanager

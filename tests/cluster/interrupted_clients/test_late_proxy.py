@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.disturbances.rows import PASSWORD, has_input
-from tests.disturbances.stage import Proxy, simulated_cluster
-from tests.support.local_cluster import Client
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.cluster.interrupted_clients.rows import PASSWORD, has_input
+from tests.cluster.interrupted_clients.stage import Proxy, simulated_cluster
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.in_process.local_cluster import Client
 
 pytestmark = pytest.mark.proof
 

@@ -4,7 +4,7 @@ The rows of a class share a cluster for each column, and go through the disturba
 row is a class there, named in a group here. A new column is a function. Each group runs a second time
 with its clients behind kv-proxy, except for the rows in ``NOT_THROUGH_PROXY``.
 
-    python -m pytest -n 0 -m "" tests/disturbances -k "Follow and snapshot"
+    python -m pytest -n 0 -m "" tests/cluster/interrupted_clients -k "Follow and snapshot"
 
 Each column of a group is one simulation: see ``stage.py``. A crash saves nothing, but loses no unsynced
 data. Messages that are published during a disturbance are not checked, because pub/sub stores none.
@@ -18,13 +18,13 @@ from typing import ClassVar
 
 import pytest
 
-from tests.disturbances import rows
-from tests.disturbances.disturbances import DISTURBANCES, Scene, create_keys
-from tests.disturbances.rows import NOT_THROUGH_PROXY, Row
-from tests.disturbances.stage import Proxy, simulated_cluster
+from tests.cluster.interrupted_clients import rows
+from tests.cluster.interrupted_clients.disturbances import DISTURBANCES, Scene, create_keys
+from tests.cluster.interrupted_clients.rows import NOT_THROUGH_PROXY, Row
+from tests.cluster.interrupted_clients.stage import Proxy, simulated_cluster
+from tests.simulated.whole_system.simulated import Simulator, simulator  # noqa: F401
 from tests.support.sampling import sample
 from tests.support.simulated_cells import failure_of, report
-from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -16,11 +16,11 @@ from typing import Any, Final, NamedTuple
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
-from tests.limits.columns import COLUMNS, NO_LIMIT, PAUSES, VOLATILE_LRU
-from tests.limits.paths import Alone
-from tests.limits.rows import Row, command_name
-from tests.limits.servers import Data, Request, Server, normalized
-from tests.support.cluster import ANSWER_S, eventually
+from tests.cluster.limits.columns import COLUMNS, NO_LIMIT, PAUSES, VOLATILE_LRU
+from tests.cluster.limits.paths import Alone
+from tests.cluster.limits.rows import Row, command_name
+from tests.cluster.limits.servers import Data, Request, Server, normalized
+from tests.support.processes.cluster import ANSWER_S, eventually
 
 _REFUSAL: Final = re.compile(r"OOM|NOSPACE|maxmemory|almost full")
 _SAVE_IS_RUNNING: Final = re.compile(r"in progress|child process")  # that of an earlier cell

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft.storage.disk_health import DISK_FLOOR_BYTES, DISK_RESERVE_BYTES
-from tests.limits.servers import Server, Store
+from tests.cluster.limits.servers import Server, Store
 
 NO_LIMIT: Final = "no-limit"
 NOEVICTION: Final = "noeviction"

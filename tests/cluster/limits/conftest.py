@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.limits.servers import Store, running_store
+from tests.cluster.limits.servers import Store, running_store
 
 
 @pytest.fixture(scope="module")

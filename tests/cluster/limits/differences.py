@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from tests.limits.cells import Verdict
-from tests.limits.columns import (
+from tests.cluster.limits.cells import Verdict
+from tests.cluster.limits.columns import (
     DISK_FULL,
     DISK_LOW,
     MEMORY,
@@ -16,8 +16,8 @@ from tests.limits.columns import (
     PAUSE_ALL,
     PAUSE_WRITE,
 )
-from tests.limits.redis_verdicts import recorded
-from tests.limits.rows import Row
+from tests.cluster.limits.redis_verdicts import recorded
+from tests.cluster.limits.rows import Row
 
 ALLOWED: Final = frozenset({Verdict.ALLOWED})
 REFUSED: Final = frozenset({Verdict.REFUSED})

@@ -1,4 +1,4 @@
-"""How a row's requests are sent: on the connections of ``tests/request_paths/paths.py``."""
+"""How a row's requests are sent: on the connections of ``tests/cluster/request_paths/paths.py``."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Final, Self
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
-from tests.limits.rows import Row, command_name, decoded
-from tests.limits.servers import Request
-from tests.request_paths.paths import BasicPath, Http, Once, Proxy
-from tests.support.local_cluster import Client
+from tests.cluster.limits.rows import Row, command_name, decoded
+from tests.cluster.limits.servers import Request
+from tests.cluster.request_paths.paths import BasicPath, Http, Once, Proxy
+from tests.support.in_process.local_cluster import Client
 
 
 def _has_flag(row: Row, flag: str) -> bool:

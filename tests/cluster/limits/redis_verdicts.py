@@ -1,6 +1,6 @@
 """The verdicts of Redis 7.0 on the rows of the limits matrix. To record them again:
 
-python -m tests.limits.redis_verdicts
+python -m tests.cluster.limits.redis_verdicts
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from tests.limits.cells import Runner
-from tests.limits.columns import REDIS_COLUMNS
-from tests.limits.rows import ROWS
-from tests.limits.servers import Redis, running_redis
+from tests.cluster.limits.cells import Runner
+from tests.cluster.limits.columns import REDIS_COLUMNS
+from tests.cluster.limits.rows import ROWS
+from tests.cluster.limits.servers import Redis, running_redis
 
 RECORDED: Final = Path(__file__).with_name("redis_verdicts.tsv")
 _NO_CELL: Final = "-"

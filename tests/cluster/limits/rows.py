@@ -13,7 +13,7 @@ from typing import Final
 
 from benchmarks.harness.recordings import load_recording
 from kvstore.commands.registry import COMMANDS
-from tests.limits.servers import Request
+from tests.cluster.limits.servers import Request
 from tests.support.usages import requests
 
 

@@ -22,11 +22,11 @@ from kvstore.state.internal_entries import due_payloads
 from raft.driver.leader_eligibility import LeaderEligibility
 from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DiskHealth
-from tests.differential.servers import Address, redis_server
+from tests.compatibility.redis_replies.servers import Address, redis_server
 from tests.raft.support.ports import find_free_ports
-from tests.support.cluster import eventually
-from tests.support.local_cluster import Client, LocalCluster, Node, local_cluster
-from tests.support.proxy import ProxyProcess
+from tests.support.in_process.local_cluster import Client, LocalCluster, Node, local_cluster
+from tests.support.processes.cluster import eventually
+from tests.support.processes.proxy import ProxyProcess
 
 Request = Sequence[str | bytes]
 

@@ -14,8 +14,8 @@ from typing import Final
 import pytest
 
 from kvstore.errors import NoSpaceError
-from tests.limits.cells import waits
-from tests.limits.columns import (
+from tests.cluster.limits.cells import waits
+from tests.cluster.limits.columns import (
     COLUMNS,
     DISK_FULL,
     DISK_LOW,
@@ -26,9 +26,9 @@ from tests.limits.columns import (
     PAUSES,
     memory_limit,
 )
-from tests.limits.paths import Alone, InBatch
-from tests.limits.servers import Store
-from tests.support.cluster import ANSWER_S, eventually
+from tests.cluster.limits.paths import Alone, InBatch
+from tests.cluster.limits.servers import Store
+from tests.support.processes.cluster import ANSWER_S, eventually
 
 pytestmark = pytest.mark.slow
 

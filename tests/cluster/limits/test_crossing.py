@@ -15,12 +15,12 @@ import pytest
 
 from kvstore.errors import OutcomeUnknownError
 from kvstore.state.memory_budget import command_margin_bytes
-from tests.limits.cells import is_refusal
-from tests.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, memory_limit
-from tests.limits.paths import Alone, InBatch, InSession
-from tests.limits.rows import FORMS, Row, split
-from tests.limits.servers import Store, normalized
-from tests.support.cluster import eventually
+from tests.cluster.limits.cells import is_refusal
+from tests.cluster.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, memory_limit
+from tests.cluster.limits.paths import Alone, InBatch, InSession
+from tests.cluster.limits.rows import FORMS, Row, split
+from tests.cluster.limits.servers import Store, normalized
+from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from kvstore.errors import KVError
 from kvstore.scripts import forward_publish
 from kvstore.scripts.forward_encoding import MESSAGE_BYTES_MAX
 from kvstore.scripts.speculative_reads import SpeculativeRunner
-from tests.limits.servers import running_store
-from tests.support.cluster import eventually
+from tests.cluster.limits.servers import running_store
+from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.proof
 

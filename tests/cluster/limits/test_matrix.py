@@ -3,7 +3,7 @@
 A request is done whole, or refused or held with the state unchanged (G2, G4). Which of these is
 right follows from Redis: see ``differences.py``. A failure lists all wrong cells of its test.
 
-    python -m pytest -n 0 -m "" tests/limits -k noeviction
+    python -m pytest -n 0 -m "" tests/cluster/limits -k noeviction
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.commands.registry import COMMANDS
-from tests.limits.cells import Cell, Runner, is_refusal
-from tests.limits.columns import (
+from tests.cluster.limits.cells import Cell, Runner, is_refusal
+from tests.cluster.limits.columns import (
     COLUMNS,
     DISK_LOW,
     LIMITS,
@@ -28,11 +28,11 @@ from tests.limits.columns import (
     REDIS_COLUMNS,
     memory_limit,
 )
-from tests.limits.differences import as_in_redis, expected, patterns
-from tests.limits.paths import OTHER_PATHS, OverHttp
-from tests.limits.redis_verdicts import ask_redis, recorded
-from tests.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
-from tests.limits.servers import Store, normalized, running_redis, running_store
+from tests.cluster.limits.differences import as_in_redis, expected, patterns
+from tests.cluster.limits.paths import OTHER_PATHS, OverHttp
+from tests.cluster.limits.redis_verdicts import ask_redis, recorded
+from tests.cluster.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, JOB_ROWS, ROWS, Row
+from tests.cluster.limits.servers import Store, normalized, running_redis, running_store
 from tests.support.sampling import each_value, sample
 
 # They are answered by a file, and a node delays each further full sync by up to a minute.
@@ -80,7 +80,7 @@ def test_each_command_and_subcommand_has_a_row() -> None:
 
 
 def test_each_row_has_a_name_of_its_own_and_recorded_verdicts() -> None:
-    """After a new row: ``python -m tests.limits.redis_verdicts``."""
+    """After a new row: ``python -m tests.cluster.limits.redis_verdicts``."""
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert {row.like or row.name for row in ROWS} == set(recorded())
 

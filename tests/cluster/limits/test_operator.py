@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 
 from kvstore.errors import KVError
-from tests.limits.columns import (
+from tests.cluster.limits.columns import (
     COLUMNS,
     DISK_FULL,
     DISK_LOW,
@@ -25,9 +25,9 @@ from tests.limits.columns import (
     PAUSES,
     VOLATILE_LRU,
 )
-from tests.limits.servers import Store, info_fields, running_store
-from tests.support.cluster import eventually
-from tests.support.local_cluster import Client
+from tests.cluster.limits.servers import Store, info_fields, running_store
+from tests.support.in_process.local_cluster import Client
+from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

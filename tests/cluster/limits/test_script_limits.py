@@ -12,10 +12,10 @@ import pytest
 
 from kvstore.errors import KVError
 from kvstore.scripts.forward_encoding import OUTCOME_BYTES_MAX
-from tests.limits.columns import COLUMNS, DISK_FULL, DISK_LOW, NO_LIMIT, NOEVICTION
-from tests.limits.paths import Alone, InBatch
-from tests.limits.servers import Store, running_store
-from tests.support.cluster import eventually
+from tests.cluster.limits.columns import COLUMNS, DISK_FULL, DISK_LOW, NO_LIMIT, NOEVICTION
+from tests.cluster.limits.paths import Alone, InBatch
+from tests.cluster.limits.servers import Store, running_store
+from tests.support.processes.cluster import eventually
 from tests.support.sampling import sample
 
 pytest.importorskip("lupa")

@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.request_paths.nodes import Nodes
-from tests.request_paths.paths import (
+from tests.cluster.request_paths.nodes import Nodes
+from tests.cluster.request_paths.paths import (
     LIBRARY,
     PRIMARY,
     PROXY_PATHS,

@@ -20,8 +20,14 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
-from tests.support.cluster import ANSWER_S, NO_ELECTIONS, Cluster, RespConnection, eventually
-from tests.support.proxy import ProxyProcess
+from tests.support.processes.cluster import (
+    ANSWER_S,
+    NO_ELECTIONS,
+    Cluster,
+    RespConnection,
+    eventually,
+)
+from tests.support.processes.proxy import ProxyProcess
 
 PASSWORD: Final = "a-long-password"
 REQUEST_BYTES_MAX: Final = 1024 * 1024

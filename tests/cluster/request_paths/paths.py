@@ -25,8 +25,8 @@ from kvstore.errors import KVError
 from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from tests.request_paths.nodes import PASSWORD, Nodes
-from tests.support.cluster import ANSWER_S, LineConnection, RespConnection, eventually
+from tests.cluster.request_paths.nodes import PASSWORD, Nodes
+from tests.support.processes.cluster import ANSWER_S, LineConnection, RespConnection, eventually
 
 Args = Sequence[str]
 

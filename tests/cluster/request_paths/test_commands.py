@@ -13,8 +13,8 @@ from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Reply
-from tests.request_paths.nodes import Nodes
-from tests.request_paths.paths import BasicPath, PlainText
+from tests.cluster.request_paths.nodes import Nodes
+from tests.cluster.request_paths.paths import BasicPath, PlainText
 from tests.support.usages import requests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

@@ -11,13 +11,19 @@ from functools import cache, partial
 import pytest
 
 from kvstore.settings.address import Address
-from tests.request_paths.nodes import FLAGS, Nodes, fresh, soon
-from tests.request_paths.paths import LIBRARY, PRIMARY, PROXY_PATHS, REQUEST_PATHS, BasicPath
-from tests.support.cluster import RespConnection
+from tests.cluster.request_paths.nodes import FLAGS, Nodes, fresh, soon
+from tests.cluster.request_paths.paths import (
+    LIBRARY,
+    PRIMARY,
+    PROXY_PATHS,
+    REQUEST_PATHS,
+    BasicPath,
+)
+from tests.simulated.whole_system.cluster import HTTP_PORT, Cluster
+from tests.simulated.whole_system.proxy_process import SimulatedProxy
+from tests.simulated.whole_system.simulated import Simulator, simulator  # noqa: F401
+from tests.support.processes.cluster import RespConnection
 from tests.support.simulated_cells import failure_of, report
-from tests.whole_system.cluster import HTTP_PORT, Cluster
-from tests.whole_system.proxy_process import SimulatedProxy
-from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -6,8 +6,8 @@ import pytest
 
 from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
-from tests.request_paths.nodes import REQUEST_BYTES_MAX, Nodes, fresh, soon
-from tests.request_paths.paths import BasicPath, Function
+from tests.cluster.request_paths.nodes import REQUEST_BYTES_MAX, Nodes, fresh, soon
+from tests.cluster.request_paths.paths import BasicPath, Function
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -8,9 +8,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from kvstore.errors import KVError
-from tests.request_paths.nodes import Listener, Nodes, fresh
-from tests.request_paths.paths import REQUEST_PATHS, BasicPath, OpenPath, Script
-from tests.support.cluster import LineConnection
+from tests.cluster.request_paths.nodes import Listener, Nodes, fresh
+from tests.cluster.request_paths.paths import REQUEST_PATHS, BasicPath, OpenPath, Script
+from tests.support.processes.cluster import LineConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

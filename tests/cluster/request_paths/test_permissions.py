@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import KVError
-from tests.request_paths.nodes import Nodes, fresh
-from tests.request_paths.paths import OpenPath, Script
+from tests.cluster.request_paths.nodes import Nodes, fresh
+from tests.cluster.request_paths.paths import OpenPath, Script
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

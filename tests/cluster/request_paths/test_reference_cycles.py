@@ -15,10 +15,10 @@ from typing import Any, Final
 import pytest
 
 from kvstore.errors import KVError
-from tests.request_paths.nodes import Nodes, fresh
-from tests.request_paths.paths import LIBRARY, PRIMARY, SECONDARY, Http, OpenPath, PlainText
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
-from tests.support.cycle_reporting_server import PREFIX, SCRIPT, SIGNAL
+from tests.cluster.request_paths.nodes import Nodes, fresh
+from tests.cluster.request_paths.paths import LIBRARY, PRIMARY, SECONDARY, Http, OpenPath, PlainText
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.processes.cycle_reporting_server import PREFIX, SCRIPT, SIGNAL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from kvstore.errors import KVError
-from tests.request_paths.nodes import Nodes, fresh, soon
-from tests.request_paths.paths import BasicPath, OpenPath, PlainText
+from tests.cluster.request_paths.nodes import Nodes, fresh, soon
+from tests.cluster.request_paths.paths import BasicPath, OpenPath, PlainText
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -20,9 +20,9 @@ import redis
 
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
-from tests.dumps.test_replay import contents_of_dump
+from tests.compatibility.redis_files.test_replay import contents_of_dump
 from tests.kvstore.settings.test_container import DOCKERFILE, ENTRYPOINT
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.sampling import each_value
 
 pytestmark = [

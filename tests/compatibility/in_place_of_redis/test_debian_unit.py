@@ -15,9 +15,9 @@ import pytest
 import redis
 
 from kvstore.manager.ports import find_free_ports
-from tests.dumps.test_replay import DUMP, contents_of_dump, write
-from tests.in_place_of_redis import debian_unit
-from tests.support.cluster import WAIT_TIMEOUT_S, Process, eventually
+from tests.compatibility.in_place_of_redis import debian_unit
+from tests.compatibility.redis_files.test_replay import DUMP, contents_of_dump, write
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Process, eventually
 from tests.support.program import ROOT
 
 CONF = Path("/etc/redis/redis.conf")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.settings.address import Address
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 
 @pytest.fixture(scope="module")

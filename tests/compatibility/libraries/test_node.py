@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.settings.address import Address
-from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 
 HERE = Path(__file__).parent
 

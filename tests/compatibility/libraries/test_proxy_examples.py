@@ -14,9 +14,9 @@ import redis
 from benchmarks.harness.libraries import build_go, go_path
 from benchmarks.harness.library_tables import LIBRARY_DEFAULTS
 from kvstore.testing import Cluster
-from tests.offered.examples import example_files
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.proxy import ProxyProcess
+from tests.compatibility.releases.examples import example_files
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.proxy import ProxyProcess
 
 FILES = {
     "redis-py": "redis_py.py",

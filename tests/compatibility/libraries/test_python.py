@@ -22,7 +22,7 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from kvstore.settings.address import Address
-from tests.support.cluster import Cluster, eventually
+from tests.support.processes.cluster import Cluster, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

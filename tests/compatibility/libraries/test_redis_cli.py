@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 pytestmark = [
     pytest.mark.cluster,

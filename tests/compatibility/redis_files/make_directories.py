@@ -1,6 +1,6 @@
 """Lets other servers leave their directories behind, after random writes and a kill -9.
 
-    python -m tests.dumps.make_directories /usr/bin/redis-server /usr/bin/valkey-server
+    python -m tests.compatibility.redis_files.make_directories /usr/bin/redis-server /usr/bin/valkey-server
 
 Each writes a file such as ``redis-8.8.tar.xz`` beside this one. It has a directory for each of
 ``MODES``. The ``expected.rdb`` in there is what the same server has loaded from that directory.
@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import redis
 
-from tests.dumps.make_dumps import EXPIRY_MS, LIBRARY
-from tests.support.cluster import eventually
+from tests.compatibility.redis_files.make_dumps import EXPIRY_MS, LIBRARY
+from tests.support.processes.cluster import eventually
 from tests.support.real_redis import real_redis
 
 MODES: Final = {

@@ -1,6 +1,6 @@
 """Lets other servers write a dump.rdb that has small and large values of all types.
 
-    python -m tests.dumps.make_dumps /usr/bin/redis-server /usr/bin/valkey-server
+    python -m tests.compatibility.redis_files.make_dumps /usr/bin/redis-server /usr/bin/valkey-server
 
 Each writes a file such as ``redis-8.8.rdb.xz`` beside this one. The keys are sent as in a
 migration, so each server has also read what this store writes.

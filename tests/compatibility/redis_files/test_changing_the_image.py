@@ -36,9 +36,13 @@ from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, new_id
 from raft.driver.bootstrap import open_log
 from raft.util.clock import REAL_CLOCK
-from tests.dumps.make_directories import MODES, killed_afterwards, leave_directory
-from tests.dumps.make_dumps import LIBRARY
-from tests.dumps.test_replay import (
+from tests.compatibility.redis_files.make_directories import (
+    MODES,
+    killed_afterwards,
+    leave_directory,
+)
+from tests.compatibility.redis_files.make_dumps import LIBRARY
+from tests.compatibility.redis_files.test_replay import (
     DUMP,
     OLD,
     PARTS,
@@ -51,8 +55,14 @@ from tests.dumps.test_replay import (
     log_of,
     write,
 )
-from tests.dumps.test_servers import PROGRAMS
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
+from tests.compatibility.redis_files.test_servers import PROGRAMS
+from tests.support.processes.cluster import (
+    STEADY_TIMERS,
+    WAIT_TIMEOUT_S,
+    Process,
+    RespConnection,
+    eventually,
+)
 from tests.support.program import ROOT
 
 OWN_DUMP: Final = b"REDIS0010\xfe\0\0\1k\1v\xff" + bytes(8)  # as SAVE writes it

@@ -15,7 +15,7 @@ from kvstore.in_place_of_redis.readers.rdb_file_reader import (
     read_records,
     verify_checksum,
 )
-from tests.dumps.make_dumps import (
+from tests.compatibility.redis_files.make_dumps import (
     ELSEWHERE,
     ENDING,
     EXPIRY_MS,

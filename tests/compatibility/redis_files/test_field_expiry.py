@@ -9,11 +9,10 @@ import pytest
 import redis
 
 from kvstore.manager.ports import find_free_ports
-from tests.dumps.make_dumps import running
-from tests.dumps.test_servers import PROGRAMS
+from tests.compatibility.redis_files.make_dumps import running
+from tests.compatibility.redis_files.test_servers import PROGRAMS
 from tests.raft.support.waits import WAIT_TIMEOUT_S
-from tests.support.cluster import eventually
-from tests.support.single_node import SingleNode
+from tests.support.processes.cluster import SingleNode, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -28,9 +28,9 @@ from kvstore.settings.parsing import parse_settings
 from kvstore.state.function_libraries import Library, decode_libraries, dump_libraries
 from kvstore.state.system_keys import LIBRARIES
 from raft.util.clock import REAL_CLOCK
-from tests.dumps.make_directories import MODES, leave_directory
-from tests.dumps.make_dumps import EXPIRY_MS, LIBRARY
-from tests.dumps.test_servers import PROGRAMS
+from tests.compatibility.redis_files.make_directories import MODES, leave_directory
+from tests.compatibility.redis_files.make_dumps import EXPIRY_MS, LIBRARY
+from tests.compatibility.redis_files.test_servers import PROGRAMS
 from tests.support.sampling import run_seed, sample
 
 pytestmark = pytest.mark.slow

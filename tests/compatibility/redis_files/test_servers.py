@@ -24,7 +24,7 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.text.progress_reports import ManagerError
-from tests.dumps.make_dumps import (
+from tests.compatibility.redis_files.make_dumps import (
     COMMANDS,
     ELSEWHERE,
     ENDING,
@@ -35,7 +35,7 @@ from tests.dumps.make_dumps import (
     fill,
     running,
 )
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 
 PROGRAMS: Final = [

@@ -19,9 +19,9 @@ import redis
 
 from cluster_manager import main
 from kvstore.settings.config import EXIT_CONFIG
-from tests.dumps.test_changing_the_image import client_of, started, stop
-from tests.dumps.test_servers import PROGRAMS
-from tests.support.cluster import eventually
+from tests.compatibility.redis_files.test_changing_the_image import client_of, started, stop
+from tests.compatibility.redis_files.test_servers import PROGRAMS
+from tests.support.processes.cluster import eventually
 from tests.support.real_redis import real_redis
 from tests.support.sampling import each_value
 

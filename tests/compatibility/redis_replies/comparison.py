@@ -18,8 +18,8 @@ from kvstore.commands.registry import COMMANDS
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
-from tests.differential.histories import History, Request
-from tests.differential.servers import reply_end
+from tests.compatibility.redis_replies.histories import History, Request
+from tests.compatibility.redis_replies.servers import reply_end
 
 _TIMES: Final = {"TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME"}
 # Replies without an order, and how many of their elements belong together.

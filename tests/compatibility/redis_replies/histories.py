@@ -91,7 +91,7 @@ _LEFT_OUT: Final = {
     *("AUTH", "QUIT"),  # few requests would be left to compare
     *("OBJECT", "DUMP", "MIGRATE", "WAIT"),
 }
-_NEWER_OPTIONS: Final = {  # than Redis 7.0: see ``tests/differential/newer.py``
+_NEWER_OPTIONS: Final = {  # than Redis 7.0: see ``tests/compatibility/redis_replies/newer.py``
     *("IFEQ", "IFNE", "IFDEQ", "IFDNE", "NOVALUES", "CLAIM", "KEEPREF", "DELREF", "ACKED"),
 }
 # Where a request has a cursor or a time, and which is good for two servers.

@@ -1,7 +1,7 @@
 """Random requests with the commands of Redis 8, which the comparison with Redis 7.0 leaves out.
 
-    python -m tests.differential.newer PORT 0-500     # compares with a Redis 8.8 on this port
-    python -m tests.differential.newer PORT --record  # keeps its replies for the tests
+    python -m tests.compatibility.redis_replies.newer PORT 0-500     # compares with a Redis 8.8 on this port
+    python -m tests.compatibility.redis_replies.newer PORT --record  # keeps its replies for the tests
 
 Both delete all keys of that Redis. Idle times depend on the clock, so they are not compared.
 """
@@ -20,7 +20,7 @@ from typing import Final
 
 from kvstore.data.basic_types.strings import hex_digest
 from kvstore.protocol.resp import encode_request
-from tests.differential.servers import Address, Connection, our_server
+from tests.compatibility.redis_replies.servers import Address, Connection, our_server
 
 RECORDING: Final = Path(__file__).with_name("redis-8.8.json.xz")
 RECORDED_SEEDS: Final = range(40)

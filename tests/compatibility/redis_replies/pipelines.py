@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from kvstore.protocol.resp import encode_request
-from tests.differential.servers import Address, Connection
+from tests.compatibility.redis_replies.servers import Address, Connection
 
 Args = tuple[str | int, ...]
 

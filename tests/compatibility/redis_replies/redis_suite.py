@@ -1,7 +1,7 @@
 """Runs the tests of Redis itself on nodes of this store, and shows those that fail.
 
     apt-get source redis                                                 # 7.0; they also need tclsh
-    python -m tests.differential.redis_suite redis-7.0.15 [type/hash ...]
+    python -m tests.compatibility.redis_replies.redis_suite redis-7.0.15 [type/hash ...]
 
 Redis' test program leaves out what can't be asked from outside. ``_LEFT_OUT`` has the rest.
 """

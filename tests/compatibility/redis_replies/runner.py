@@ -1,7 +1,7 @@
 """Sends this store and Redis the same requests, and shows the shortest history that differs.
 
-    python -m tests.differential --seeds 0-1000
-    python -m tests.differential --record          # keeps Redis' answers for machines without Redis
+    python -m tests.compatibility.redis_replies --seeds 0-1000
+    python -m tests.compatibility.redis_replies --record          # keeps Redis' answers for machines without Redis
 
 Redis is the ``redis-server`` on the path, and should be 7.0.15. Record again when ``chosen.txt``
 has changed, or when there are new commands.
@@ -18,9 +18,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from tests.differential.comparison import Difference, first_difference, shrink
-from tests.differential.histories import History, HistoryGenerator, Request, chosen
-from tests.differential.servers import Address, our_server, play, redis_server
+from tests.compatibility.redis_replies.comparison import Difference, first_difference, shrink
+from tests.compatibility.redis_replies.histories import History, HistoryGenerator, Request, chosen
+from tests.compatibility.redis_replies.servers import Address, our_server, play, redis_server
 
 RECORDING: Final = Path(__file__).with_name("redis.jsonl.xz")
 RECORDED_SEEDS: Final = range(250)
@@ -85,7 +85,9 @@ def _text(data: bytes) -> str:
 
 def main(argv: Sequence[str]) -> int:
     """Returns the exit status: 1 if any two answers differ."""
-    parser = argparse.ArgumentParser(prog="python -m tests.differential", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.compatibility.redis_replies", description=__doc__
+    )
     parser.add_argument("--record", action="store_true", help="write the recording anew")
     parser.add_argument("--seeds", default="0-100", help="FIRST-LAST of random histories")
     options = parser.parse_args(argv)

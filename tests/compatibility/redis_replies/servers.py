@@ -11,9 +11,9 @@ from typing import Final, Self
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from raft.util.clock import REAL_CLOCK
-from tests.differential.histories import History, Request
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.compatibility.redis_replies.histories import History, Request
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.real_redis import real_redis
 
 Address = tuple[str, int]

@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
-from tests.differential import newer
-from tests.differential.comparison import INTENDED_DIFFERENCES, first_difference, shrink
-from tests.differential.histories import History, Request, chosen
-from tests.differential.runner import compare, random_histories, recorded
-from tests.differential.servers import Address, our_server, play, redis_server
+from tests.compatibility.redis_replies import newer
+from tests.compatibility.redis_replies.comparison import (
+    INTENDED_DIFFERENCES,
+    first_difference,
+    shrink,
+)
+from tests.compatibility.redis_replies.histories import History, Request, chosen
+from tests.compatibility.redis_replies.runner import compare, random_histories, recorded
+from tests.compatibility.redis_replies.servers import Address, our_server, play, redis_server
 from tests.support.program import ROOT
 from tests.support.sampling import sample
 
@@ -70,7 +74,7 @@ def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address, part: i
 
 @pytest.mark.slow
 def test_recording_has_all_chosen_requests() -> None:
-    """If this fails: ``python -m tests.differential --record``."""
+    """If this fails: ``python -m tests.compatibility.redis_replies --record``."""
     titles = {history.title: history for history, _ in recorded()}
 
     assert [history.title for history in chosen() if titles.get(history.title) != history] == []

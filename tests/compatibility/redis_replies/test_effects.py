@@ -30,9 +30,9 @@ from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from tests.differential import newer
-from tests.differential.histories import random_writes
-from tests.differential.servers import Connection, redis_server
+from tests.compatibility.redis_replies import newer
+from tests.compatibility.redis_replies.histories import random_writes
+from tests.compatibility.redis_replies.servers import Connection, redis_server
 from tests.support.effects import RecordedEffects
 from tests.support.states import flush, open_db, snapshot, write
 

@@ -15,9 +15,9 @@ from kvstore.execution import pipeline
 from kvstore.execution.request_cost import SHORT_S
 from kvstore.overload.fair_queue import FairQueue
 from kvstore.testing import Cluster
-from tests.differential.pipelines import begin, compare, difference, play
-from tests.differential.servers import Address, our_server, redis_server
-from tests.support.cluster import NO_ELECTIONS
+from tests.compatibility.redis_replies.pipelines import begin, compare, difference, play
+from tests.compatibility.redis_replies.servers import Address, our_server, redis_server
+from tests.support.processes.cluster import NO_ELECTIONS
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
-from tests.differential import newer, pipelines
-from tests.differential.comparison import first_difference
-from tests.differential.histories import History
-from tests.differential.runner import recorded
-from tests.differential.servers import Address, our_server, play, redis_server
-from tests.support.proxy import ProxyProcess
+from tests.compatibility.redis_replies import newer, pipelines
+from tests.compatibility.redis_replies.comparison import first_difference
+from tests.compatibility.redis_replies.histories import History
+from tests.compatibility.redis_replies.runner import recorded
+from tests.compatibility.redis_replies.servers import Address, our_server, play, redis_server
+from tests.support.processes.proxy import ProxyProcess
 from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.offered.terminal import Terminal
+from tests.compatibility.releases.terminal import Terminal
 
 
 @pytest.fixture

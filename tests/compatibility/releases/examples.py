@@ -20,15 +20,15 @@ RECIPES: Final = r"^docs/REDIS_PY.md python\n# \w+\.py"
 RUN_BY_PAGE: Final = [version for version, release in RELEASED.items() if release.level >= 8]
 # Examples of today and of those releases that these tests leave out, with the reasons: see ``matches``.
 NOT_RUN_TODAY: Final = {
-    r"^(README|docs/QUICKSTART)": "tests/test_readme.py runs them",
-    RECIPES: "tests/libraries/recipes runs them",
-    r"^docs/PROXY.md (python|javascript|ruby|php|go)\n": "tests/libraries/test_proxy_examples.py runs them",
+    r"^(README|docs/QUICKSTART)": "tests/project/test_readme.py runs them",
+    RECIPES: "tests/compatibility/libraries/recipes runs them",
+    r"^docs/PROXY.md (python|javascript|ruby|php|go)\n": "tests/compatibility/libraries/test_proxy_examples.py runs them",
     r"^docs/LIBRARIES.md (?!python|\w+\n(\[cache|\$wg|PREFECT))": "test_library_examples.py runs them",
     r"^docs/LIBRARIES.md (ini|php)\n": "needs Gitea, MediaWiki or Prefect",
-    r"^docs/(PRODUCTION|DISASTER_RECOVERY)": "tests/guides runs them",
+    r"^docs/(PRODUCTION|DISASTER_RECOVERY)": "tests/project/guides runs them",
     r"^\S+ text\n": "the output of a command, or flags of another program",
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
-    r"\npip install ": "tests/test_packaging.py installs",
+    r"\npip install ": "tests/project/test_packaging.py installs",
     r"\ndeploy\b": "test_rollback.py runs them",
     r"rclone": "needs rclone and an S3 server",
     r"^(deploy/|docs/KUBERNETES|docs/IN_PLACE_OF_REDIS.md yaml)|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",

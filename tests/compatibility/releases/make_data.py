@@ -1,7 +1,7 @@
 """Makes the data directories in this folder, with the programs of an earlier commit.
 
     git worktree add ../earlier COMMIT
-    python tests/offered/make_data.py ../earlier COMMIT
+    python tests/compatibility/releases/make_data.py ../earlier COMMIT
 
 A cluster of one node is sent ``FIRST``. When its state is saved, it is sent ``LAST``, writes a
 backup, and is killed. So there is a saved state, and behind it a log that was never closed.

@@ -1,7 +1,7 @@
 """Records a log with an earlier program, and the hashes of the state that it gives.
 
     git worktree add ../earlier COMMIT
-    python tests/offered/make_log.py ../earlier COMMIT
+    python tests/compatibility/releases/make_log.py ../earlier COMMIT
 
 Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
 same ones, down to which elements of a collection share a block.
@@ -304,7 +304,11 @@ def random_writes(rng: random.Random) -> Iterator[Args]:
     """Valid writes of all commands, without end."""
     from kvstore.commands.dispatch import validate
     from kvstore.errors import KVError
-    from tests.differential.histories import HistoryGenerator
+
+    try:
+        from tests.compatibility.redis_replies.histories import HistoryGenerator
+    except ModuleNotFoundError:
+        from tests.differential.histories import HistoryGenerator  # its name until 0.12.0
 
     writer = HistoryGenerator(1, for_redis=False)
     while True:

@@ -1,6 +1,6 @@
 """Lists the Python names that each release offered, by reflection, in ``names.txt``.
 
-    python -m tests.offered.make_names
+    python -m tests.compatibility.releases.make_names
 
 The roots are the names in each ``__all__``, and those of ``offered.txt``. A root class offers its public
 members. So does the class of every object that a call or a field gives, and so on from there. A row has

@@ -21,7 +21,7 @@ from typing import Final
 import psutil
 import pytest
 
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import PACKAGES, ROOT
 
 TOOLS: Final = ("unshare", "nsenter", "ip", "nc", "curl", "openssl", "redis-cli", "redis-server")

@@ -19,7 +19,7 @@ from typing import Final
 import pytest
 
 from kvstore.settings.parsing import parse_settings
-from tests.offered.examples import (
+from tests.compatibility.releases.examples import (
     NOT_RUN_TODAY,
     RECIPES,
     RUN_BY_PAGE,
@@ -32,9 +32,9 @@ from tests.offered.examples import (
     released_recipes,
     todays_examples,
 )
-from tests.offered.terminal import HOSTS, SECRETS, Terminal
+from tests.compatibility.releases.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
-from tests.support.cluster import eventually
+from tests.support.processes.cluster import eventually
 from tests.support.program import ROOT
 from tests.support.sampling import sample
 
@@ -43,10 +43,10 @@ pytestmark = [pytest.mark.proof]
 # The first pattern that matches decides: see ``matches``.
 NOT_RUN: Final = {
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
-    r"-m pytest|pip install (-q )?\.\n": "tests/test_readme.py and tests/test_packaging.py install",
+    r"-m pytest|pip install (-q )?\.\n": "tests/project/test_readme.py and tests/project/test_packaging.py install",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
     r"^docs/QUICKSTART.md text\n": "the output of a command",
-    r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
+    r"^\S+ javascript": "needs npm; tests/compatibility/libraries has ioredis",
     r"prometheus-redis-exporter": "another program; tests/kvstore/server_commands/test_info.py has its fields",
     r"^\S+ \n( *\+-| machine |data/cluster|identity\.json)": "a picture, or a list of files",
     r"^\S+ \n(Starting KV|write  5|\d+ keys copied|node2 lacks|node1 reports|slow writes|\{\"key)": "output",
@@ -109,7 +109,7 @@ def test_every_example_is_run_or_has_a_reason_why_not() -> None:
 
 
 def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
-    """``tests/libraries/recipes`` runs today's and those of 0.7.0. Add a release when one changes."""
+    """``tests/compatibility/libraries/recipes`` runs today's and those of 0.7.0. Add a release when one changes."""
     recipes = {each.text for each in all_examples() if matches(RECIPES, each)}
 
     assert recipes

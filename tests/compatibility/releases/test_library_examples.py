@@ -14,10 +14,10 @@ from typing import Final
 import pytest
 
 from benchmarks.harness.libraries import build_go
-from tests.libraries.conftest import node_modules
-from tests.libraries.test_proxy_examples import is_installed
-from tests.offered.examples import all_examples, example_files, todays_examples
-from tests.offered.terminal import HOSTS, Terminal
+from tests.compatibility.libraries.conftest import node_modules
+from tests.compatibility.libraries.test_proxy_examples import is_installed
+from tests.compatibility.releases.examples import all_examples, example_files, todays_examples
+from tests.compatibility.releases.terminal import HOSTS, Terminal
 
 __all__ = ["node_modules"]  # a fixture
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import pytest
 
 from kvstore.manager.status import ClusterStatus, NodeReport
-from tests.offered.make_names import (
+from tests.compatibility.releases.make_names import (
     NAMES,
     all_rows,
     given_by,

@@ -37,10 +37,16 @@ from kvstore.proxy import command_line as proxy_command_line
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
-from tests.offered.data_directories import COMMITS, unpack
-from tests.offered.make_data import BACKUP, PORT, SCRIPT
+from tests.compatibility.releases.data_directories import COMMITS, unpack
+from tests.compatibility.releases.make_data import BACKUP, PORT, SCRIPT
 from tests.raft.support.released import sampled
-from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespConnection, ask
+from tests.support.processes.cluster import (
+    SHORT_TIMERS,
+    Cluster,
+    LineConnection,
+    RespConnection,
+    ask,
+)
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent

@@ -20,7 +20,7 @@ from kvstore.errors import OutOfMemoryError, StaleAdmissionError
 from kvstore.state import store as store_module
 from kvstore.state.entry_payload import decode_payload
 from kvstore.state.store import KeyValueStore
-from tests.offered.make_log import GUARDED, recorded
+from tests.compatibility.releases.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
 LOGS: Final = sorted(HERE.glob("*.log.xz"))

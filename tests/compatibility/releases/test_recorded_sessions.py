@@ -10,11 +10,11 @@ from itertools import islice
 
 import pytest
 
-from tests.offered.data_directories import COMMITS, unpack
-from tests.offered.make_data import BATCH_SESSION
-from tests.support.cluster import LineConnection, RespConnection
-from tests.whole_system.cluster import Cluster, Node
-from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.compatibility.releases.data_directories import COMMITS, unpack
+from tests.compatibility.releases.make_data import BATCH_SESSION
+from tests.simulated.whole_system.cluster import Cluster, Node
+from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.support.processes.cluster import LineConnection, RespConnection
 
 pytestmark = pytest.mark.proof
 

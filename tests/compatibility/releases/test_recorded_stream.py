@@ -16,7 +16,7 @@ from kvstore.state.forwarded_script_entries import encode_script_result
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from tests.offered.make_log import recorded
+from tests.compatibility.releases.make_log import recorded
 
 # The offset and the checksum that the StreamWriter of 71388c47 reaches for ``payloads``.
 OF_0_7_0 = (4477020, 3459356075)

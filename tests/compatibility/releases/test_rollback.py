@@ -16,10 +16,10 @@ from typing import Final
 import pytest
 
 from kvstore.version import PROGRAM
-from tests.offered.examples import git, on_page, todays_examples
-from tests.offered.terminal import HOSTS, Terminal
+from tests.compatibility.releases.examples import git, on_page, todays_examples
+from tests.compatibility.releases.terminal import HOSTS, Terminal
 from tests.raft.support.released import LAST_RELEASE, RELEASED
-from tests.support.cluster import eventually
+from tests.support.processes.cluster import eventually
 from tests.support.program import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

@@ -14,7 +14,7 @@ from typing import Final
 
 import pytest
 
-from tests.offered.examples import (
+from tests.compatibility.releases.examples import (
     NOT_RUN_TODAY,
     RUN_BY_PAGE,
     Example,
@@ -22,7 +22,7 @@ from tests.offered.examples import (
     matches,
     todays_examples,
 )
-from tests.offered.terminal import HOSTS, SECRETS, Terminal
+from tests.compatibility.releases.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import sampled
 from tests.support.program import ROOT
 

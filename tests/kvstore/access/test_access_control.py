@@ -44,9 +44,8 @@ from raft.requests.pending import PendingRequest
 from raft.transport.tls import Certificates
 from raft.util.clock import Clock
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import LineConnection, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
-from tests.support.single_node import SingleNode
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.processes.cluster import LineConnection, SingleNode, eventually
 
 
 def client(server: TCPServer, user: str | None = None, password: str | None = None) -> redis.Redis:

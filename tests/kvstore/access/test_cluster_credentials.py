@@ -13,8 +13,14 @@ from kvstore.errors import KVError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK
 from kvstore.text.progress_reports import silent
-from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, eventually
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import (
+    SHORT_TIMERS,
+    STEADY_TIMERS,
+    Cluster,
+    Process,
+    eventually,
+)
+from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

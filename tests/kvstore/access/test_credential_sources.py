@@ -22,11 +22,11 @@ from kvstore.health.codes import Code
 from kvstore.protocol.replies import OK
 from tests.kvstore.health.stage import cure_command, provokes
 from tests.raft.support.released import cached_tree
-from tests.support.cluster import RespConnection, eventually
+from tests.simulated.whole_system.cluster import HTTP_PORT, Cluster, Node
+from tests.simulated.whole_system.kernel import install, releases
+from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.support.processes.cluster import RespConnection, eventually
 from tests.support.sampling import sample
-from tests.whole_system.cluster import HTTP_PORT, Cluster, Node
-from tests.whole_system.kernel import install, releases
-from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -21,9 +21,9 @@ from kvstore.commands import registry
 from kvstore.commands.dispatch import validate
 from kvstore.errors import KVError
 from kvstore.testing import Cluster
-from tests.differential.histories import HistoryGenerator
-from tests.dumps.make_dumps import running
-from tests.dumps.test_servers import PROGRAMS
+from tests.compatibility.redis_files.make_dumps import running
+from tests.compatibility.redis_files.test_servers import PROGRAMS
+from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.support.program import ROOT
 
 pytestmark = [

@@ -27,7 +27,7 @@ from raft.core.membership import Identity
 from tests.kvstore.backups.test_backup_schedule import status
 from tests.kvstore.http.test_server import fetch, url
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 from tests.support.states import open_db
 
 OLD, NEW = "kv-20200101T000000Z-c.backup", "kv-20200102T000000Z-c.backup"

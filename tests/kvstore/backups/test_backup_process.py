@@ -24,7 +24,7 @@ from kvstore.state.store import KeyValueStore
 from kvstore.system.background_process import start_module
 from kvstore.version import PROGRAM
 from raft.core.errors import StateError
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import flush, header_of, open_db, small_blocks, snapshot, write_lines
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.manager.backups import verify
-from tests.whole_system.cluster import LARGE_DISK_BYTES, Cluster, add_machine, eventually
-from tests.whole_system.kernel.disks import Disk
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import LARGE_DISK_BYTES, Cluster, add_machine, eventually
+from tests.simulated.whole_system.kernel.disks import Disk
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

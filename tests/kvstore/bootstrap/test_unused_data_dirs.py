@@ -25,8 +25,8 @@ from kvstore.settings.parsing import parse_settings
 from kvstore.system.host_checks import RECORD_NAME
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
-from tests.support.cluster import STEADY_TIMERS, Process, ask, eventually
 from tests.support.first_starts import decide
+from tests.support.processes.cluster import STEADY_TIMERS, Process, ask, eventually
 from tests.support.program import ROOT
 
 OTHER = Address("127.0.0.1", 2)

@@ -20,7 +20,7 @@ from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_REMOVED
 from kvstore.text.progress_reports import ManagerError, silent
-from tests.support.cluster import WAIT_TIMEOUT_S, Process, ask, eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Process, ask, eventually
 
 
 def status_of(size, down=(), *, has_primary=True):

@@ -13,8 +13,8 @@ from cluster_manager import main
 from kvstore.cli import memory
 from kvstore.client.login import Login
 from kvstore.manager import node_client
-from tests.support.cluster import STEADY_TIMERS, Cluster
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

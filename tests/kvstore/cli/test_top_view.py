@@ -11,7 +11,7 @@ import termios
 
 import pytest
 
-from tests.support.local_cluster import local_cluster
+from tests.support.in_process.local_cluster import local_cluster
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.slow

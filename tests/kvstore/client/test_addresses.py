@@ -23,8 +23,7 @@ from kvstore.client.pool import (
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError, OutcomeUnknownError
 from kvstore.protocol.replies import OK, Reply
 from kvstore.state.store import KeyValueStore
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
-from tests.support.fake_cluster import (
+from tests.support.in_process.fake_cluster import (
     FakeCluster,
     FakeNode,
     Fault,
@@ -32,6 +31,7 @@ from tests.support.fake_cluster import (
     closed_address,
     deaf_address,
 )
+from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 
 @pytest.fixture

@@ -35,7 +35,7 @@ from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.state import sessions
 from kvstore.state.entry_payload import encode_payload
-from tests.support.fake_cluster import (
+from tests.support.in_process.fake_cluster import (
     FakeCluster,
     FakeNode,
     Fault,
@@ -73,7 +73,7 @@ READS: dict[str, Call] = {
 @pytest.fixture
 def stopped_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fake cluster's clock stands still, so that TTLs are exact."""
-    monkeypatch.setattr("tests.support.fake_cluster._now_ms", lambda: 1_800_000_000_000)
+    monkeypatch.setattr("tests.support.in_process.fake_cluster._now_ms", lambda: 1_800_000_000_000)
 
 
 def params(calls: dict[str, Call]) -> pytest.MarkDecorator:

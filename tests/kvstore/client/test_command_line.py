@@ -21,7 +21,7 @@ from kvstore.client.repl import interact
 from kvstore.errors import OutcomeUnknownError
 from kvstore.settings.address import Address
 from kvstore.testing import Cluster
-from tests.support.cluster import STEADY_TIMERS
+from tests.support.processes.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 

@@ -41,8 +41,8 @@ from kvstore.manager import node_client
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
 from kvstore.system.host_checks import RECORD_NAME
 from kvstore.version import PROGRAM
-from tests.support.fake_cluster import FakeCluster, Fault, closed_address
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.fake_cluster import FakeCluster, Fault, closed_address
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.usages import requests
 
 

@@ -16,8 +16,8 @@ from kvstore.client import KVStoreClient
 from kvstore.client import lock as lock_module
 from kvstore.client.lock import LockLostError, LockTimeoutError
 from kvstore.errors import NoPrimaryError
-from tests.support.cluster import eventually
-from tests.support.fake_cluster import FakeCluster, Fault
+from tests.support.in_process.fake_cluster import FakeCluster, Fault
+from tests.support.processes.cluster import eventually
 from tests.support.program import ROOT
 
 

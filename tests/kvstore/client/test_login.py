@@ -12,7 +12,7 @@ from kvstore.client.login import Login, parse_endpoints
 from kvstore.manager.import_export import import_data
 from kvstore.text.progress_reports import ManagerError
 from raft.transport.sockets import listen
-from tests.support.fake_cluster import closed_address
+from tests.support.in_process.fake_cluster import closed_address
 
 
 def test_url_when_it_has_everything_then_the_login_has_it_too() -> None:

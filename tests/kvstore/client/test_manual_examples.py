@@ -15,9 +15,9 @@ from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus
-from tests.support.cluster import ask
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import ask
 from tests.support.program import ROOT
-from tests.support.prompt_node import PromptNode, agree_on
 
 PAGE = (ROOT / "docs" / "PYTHON_CLIENT.md").read_text()
 COMMANDS = (ROOT / "docs" / "COMMANDS.md").read_text()

@@ -21,7 +21,7 @@ from kvstore import errors
 from kvstore.client import KVStoreClient
 from kvstore.client.call_retries import SessionHandle
 from kvstore.errors import KVError, MismatchError, MovedAwayError, NotPrimaryError
-from tests.support.fake_cluster import FakeCluster
+from tests.support.in_process.fake_cluster import FakeCluster
 from tests.support.program import ROOT
 from tests.support.states import read_one
 

@@ -10,7 +10,7 @@ from kvstore.client import KVStoreClient
 from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
 
 
 @pytest.fixture

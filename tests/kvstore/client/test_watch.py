@@ -16,7 +16,7 @@ from kvstore.client import Change, Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
 from kvstore.manager.ports import find_free_ports
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

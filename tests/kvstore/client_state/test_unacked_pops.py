@@ -6,7 +6,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
 
 ELEMENT_BYTES = 200_000
 

@@ -27,8 +27,8 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import KeyValueStore
-from tests.differential.histories import HistoryGenerator
-from tests.differential.servers import Connection, redis_server
+from tests.compatibility.redis_replies.histories import HistoryGenerator
+from tests.compatibility.redis_replies.servers import Connection, redis_server
 from tests.support.states import NOW, read_one
 
 # What stands for the keys, members and groups of ``Writer``.

@@ -7,7 +7,7 @@ import pytest
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.state.store import READ_ARGS_MAX, KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW, read_made, read_one, write, write_lines
 
 # What there is, for the requests below. There is no key "no".

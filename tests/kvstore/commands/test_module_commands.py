@@ -12,8 +12,8 @@ from kvstore.commands import registry
 from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError
 from kvstore.text import manual_links
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import client_of
+from tests.support.in_process.prompt_node import client_of
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 
 def error_of(*argv: bytes) -> str:

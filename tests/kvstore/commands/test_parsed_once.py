@@ -19,9 +19,9 @@ from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, with_timestamp
 from kvstore.state.transactions import decode_exec, encode_exec
 from kvstore.version import PROGRAM
-from tests.differential.histories import HistoryGenerator
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on, connect
+from tests.compatibility.redis_replies.histories import HistoryGenerator
+from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import NOW
 
 WRITE = "MSETEX 1 k v EX 100"

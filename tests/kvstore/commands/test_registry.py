@@ -198,7 +198,7 @@ NOT_AN_INTEGER = "value is not an integer or out of range"
     ],
 )
 def test_check_when_no_state_is_needed_then_answers_before_the_log(line: str, text: str) -> None:
-    """What Redis says of its own commands is in ``tests/differential``."""
+    """What Redis says of its own commands is in ``tests/compatibility/redis_replies``."""
     assert refusal(line) == text
 
 

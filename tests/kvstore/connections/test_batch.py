@@ -22,8 +22,8 @@ from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import in_thread
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import read_one, write
 
 

@@ -18,8 +18,14 @@ from raft.status import Availability
 from tests.kvstore.execution.test_resume import Batch, Wire
 from tests.raft.support.raft_servers import membership
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptInternalApi, PromptNode, agree_on, blocked, connect
+from tests.support.in_process.prompt_node import (
+    PromptInternalApi,
+    PromptNode,
+    agree_on,
+    blocked,
+    connect,
+)
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 Dial = Callable[..., Wire]
 

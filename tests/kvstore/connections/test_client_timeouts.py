@@ -20,7 +20,7 @@ from kvstore.settings.buffer_limits import BufferLimit
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import PromptNode, agree_on, blocked, connect
+from tests.support.in_process.prompt_node import PromptNode, agree_on, blocked, connect
 
 TIMEOUT_S = 100
 

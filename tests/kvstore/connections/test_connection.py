@@ -50,8 +50,8 @@ from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 HOUR_MS = 3_600_000
 

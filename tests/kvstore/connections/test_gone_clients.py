@@ -16,12 +16,12 @@ from kvstore.overload.fair_queue import FairQueue
 from kvstore.system.keepalive import KEEPALIVE_S
 from kvstore.system.listen_queues import SHORT_BACKLOG
 from kvstore.system.log_limit import BURST_LINES
-from tests.whole_system.cluster import PROXY_PORT, Cluster, Node, add_machine, eventually
-from tests.whole_system.connections import Address, Connection, Error, encode
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import PROXY_PORT, Cluster, Node, add_machine, eventually
+from tests.simulated.whole_system.connections import Address, Connection, Error, encode
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

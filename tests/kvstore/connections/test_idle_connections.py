@@ -19,7 +19,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.version import PROGRAM
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import PromptNode, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
 from tests.support.states import write
 
 KEPT_BYTES_MAX = 10_000

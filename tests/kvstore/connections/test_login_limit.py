@@ -14,8 +14,8 @@ from kvstore.connections.listener import TCPServer
 from kvstore.errors import TooLargeError
 from kvstore.protocol.limits import UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.resp import encode_request
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import read_one
 
 VALUE = b"v" * (UNAUTHENTICATED_BYTES_MAX + 1)

@@ -16,8 +16,8 @@ from kvstore.overload import fair_queue
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from raft.transport.sockets import SocketReader
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 PIPELINES, DEPTH = 8, 200
 

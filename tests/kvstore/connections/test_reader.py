@@ -31,8 +31,8 @@ from raft.requests.pending import PendingRequest
 from raft.transport.pacer import Pacer
 from raft.util.clock import Clock
 from tests.raft.support.clock import ManualLoop, SteppedClock, step_loop
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
 

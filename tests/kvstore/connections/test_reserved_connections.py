@@ -25,9 +25,9 @@ from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
 from tests.support.program import ROOT
-from tests.support.prompt_node import PromptNode, agree_on, serving
 
 REFUSAL: Final = b"-ERR max number of clients reached\r\n"
 LIMIT: Final = 2

@@ -30,16 +30,16 @@ from kvstore.watchdog.watchdog import FIRST_CONTACT_S, HealthChecks
 from raft.core.membership import Identity, Member, Membership
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import (
+from tests.support.processes.cluster import (
     SHORT_TIMERS,
     WAIT_TIMEOUT_S,
     Cluster,
     LineConnection,
     RespConnection,
+    SingleNode,
     ask,
     eventually,
 )
-from tests.support.single_node import SingleNode
 from tests.support.usages import requests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -12,9 +12,9 @@ from kvstore.connections.client_mover import STEP_S
 from kvstore.redis import Redis
 from tests.kvstore.execution.test_resume import Wire
 from tests.raft.support.waits import eventually, in_thread
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S
-from tests.whole_system.cluster import Cluster
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.proof
 

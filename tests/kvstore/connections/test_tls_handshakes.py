@@ -22,8 +22,8 @@ from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 LOGIN = (
     *("AUTH secret", "HELLO 3", "CLIENT SETINFO LIB-NAME x", "CLIENT SETNAME y", "SELECT 0"),

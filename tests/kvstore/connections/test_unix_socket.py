@@ -29,9 +29,8 @@ from kvstore.version import PROGRAM
 from raft.transport.sockets import AddressError, is_closed_by_peer
 from raft.util.libc import IS_LINUX
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
-from tests.support.single_node import SingleNode
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, SingleNode, eventually
 
 
 @pytest.fixture

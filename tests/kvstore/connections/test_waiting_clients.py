@@ -16,8 +16,8 @@ from kvstore.overload import request_budget
 from kvstore.protocol.resp import encode_request
 from kvstore.service import runtime_config
 from kvstore.service.service import Service
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.local_cluster import Client, Node, local_cluster
+from tests.support.in_process.local_cluster import Client, Node, local_cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ import redis
 
 from kvstore.cli.container_health import node_problem
 from kvstore.manager.ports import find_free_ports
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.cluster

@@ -23,7 +23,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.settings.parsing import parse_settings
 from kvstore.system.log_limit import BURST_LINES
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, ask, eventually
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, ask, eventually
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])

@@ -1,4 +1,4 @@
-"""The conditions of SET and DELEX, DIGEST and DELIFEQ. ``tests/differential/newer.py`` has Redis' replies."""
+"""The conditions of SET and DELEX, DIGEST and DELIFEQ. ``tests/compatibility/redis_replies/newer.py`` has Redis' replies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, LazyReply
 from kvstore.state.store import KeyValueStore
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, read_one, write, write_lines
 
 

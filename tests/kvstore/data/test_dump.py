@@ -23,7 +23,7 @@ from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.replies import OK
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.rdb_values import VALUES
 from tests.support.states import NOW, read_made, write
 

@@ -1,4 +1,4 @@
-"""Geo commands: identical on every machine, and no point is missed. Replies: tests/differential."""
+"""Geo commands: identical on every machine, and no point is missed. Replies: tests/compatibility/redis_replies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fields that expire, compared with a dict. Other replies are compared with Redis': see tests/differential."""
+"""Fields that expire, compared with a dict. Other replies are compared with Redis': see tests/compatibility/redis_replies."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ import redis
 
 from kvstore.data.dump import encode_dump, with_trailer
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import agree_on, client_of
 
 STAMP = b"\xfa\x0bmvcc-tstamp\x1418446744073709551615"
 DUMP = with_trailer(b"\x00\x05hello" + STAMP)

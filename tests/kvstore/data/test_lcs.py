@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvstore.connections.listener import TCPServer
 from kvstore.data.basic_types.lcs import CELLS_MAX, backtrack_matches, lcs_rows
-from tests.support.prompt_node import client_of
+from tests.support.in_process.prompt_node import client_of
 
 TEXTS = st.text("abc", max_size=12).map(str.encode)
 

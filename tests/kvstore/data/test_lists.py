@@ -1,4 +1,4 @@
-"""Lists, compared with Python's. Single replies are compared with Redis': see tests/differential."""
+"""Lists, compared with Python's. Single replies are compared with Redis': see tests/compatibility/redis_replies."""
 
 from __future__ import annotations
 

@@ -14,8 +14,8 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import DRAWS_LEVEL, PROGRAM
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import NOW, write
 
 _MEMBERS = [b"m%d" % number for number in range(100)]

@@ -25,7 +25,7 @@ from kvstore.data.rdb.serialization import (
 from kvstore.errors import BadRequestError, KVError
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.rdb_values import VALUES
 from tests.support.states import NOW, read_one, write
 

@@ -1,4 +1,4 @@
-"""Sets, compared with Python's. Single replies are compared with Redis': see tests/differential."""
+"""Sets, compared with Python's. Single replies are compared with Redis': see tests/compatibility/redis_replies."""
 
 from __future__ import annotations
 

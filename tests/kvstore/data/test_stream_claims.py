@@ -18,9 +18,9 @@ from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import Cluster, eventually
 from tests.support.effects import RecordedEffects
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.processes.cluster import Cluster, eventually
 from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
 
 

@@ -31,9 +31,8 @@ from kvstore.django.tasks import ClaimedTask, TaskBackend, TaskResultDoesNotExis
 from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
 from kvstore.protocol.resp import ReplyParser
 from kvstore.testing import Cluster
-from tests.differential.servers import our_server, redis_server
+from tests.compatibility.redis_replies.servers import our_server, redis_server
 from tests.support import django_jobs
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.django_jobs import (
     add,
     count_attempts,
@@ -43,6 +42,7 @@ from tests.support.django_jobs import (
     misnamed,
     note,
 )
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.proof  # it needs packages that the README's command does not install

@@ -39,8 +39,8 @@ from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import read_one, write
 
 NO_INTEGER = "-ERR value is not an integer or out of range"

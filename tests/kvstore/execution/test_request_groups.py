@@ -1,6 +1,6 @@
 """Scripts, transactions and other pipelined requests are grouped, with no visible difference.
 
-The node is a stand-in that applies each entry at once. ``tests/differential`` compares random
+The node is a stand-in that applies each entry at once. ``tests/compatibility/redis_replies`` compares random
 pipelines with the same requests one by one.
 """
 
@@ -22,8 +22,8 @@ from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_request import ScriptRequest
 from kvstore.version import PROGRAM
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import eventually
 
 INCREMENT = "return redis.call('INCR', KEYS[1])"
 SCRIPT = "EVAL", INCREMENT, 1, "n"

@@ -15,7 +15,7 @@ from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX
 from kvstore.testing import Cluster
 from tests.raft.support.waits import eventually
-from tests.support.cluster import STEADY_TIMERS
+from tests.support.processes.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 

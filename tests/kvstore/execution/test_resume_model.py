@@ -17,7 +17,7 @@ import pytest
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.testing import Cluster
 from tests.kvstore.execution.test_resume import INCR_SCRIPT, Batch, Wire
-from tests.support.cluster import STEADY_TIMERS
+from tests.support.processes.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 

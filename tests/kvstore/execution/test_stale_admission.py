@@ -32,7 +32,7 @@ from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL, PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import OutdatedError
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import (
+from tests.support.in_process.prompt_node import (
     RawClient,
     agree_on,
     blocked,

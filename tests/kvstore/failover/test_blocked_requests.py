@@ -14,8 +14,8 @@ import redis
 import kvstore.redis
 from kvstore.failover.link import FAILOVER_TIMEOUT_S
 from tests.kvstore.proxy.test_hangs import node_of, start_proxy
-from tests.whole_system.cluster import PROXY_ADDRESS, Cluster, Node
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = [pytest.mark.proof, pytest.mark.parametrize("driver", ["proxy", "library"])]
 

@@ -26,8 +26,8 @@ from kvstore.state.memory_budget import RECENT_BYTES_MAX
 from kvstore.state.system_keys import CHANGES_KEPT
 from kvstore.version import PROGRAM
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, RespConnection
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection, RespConnection
 from tests.support.states import write
 
 BIG = 100_000

@@ -14,9 +14,9 @@ from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
-from tests.differential.histories import HistoryGenerator
-from tests.support.cluster import RespConnection
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.compatibility.redis_replies.histories import HistoryGenerator
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import RespConnection
 from tests.support.states import write
 
 HISTORIES = 6

@@ -18,8 +18,8 @@ from kvstore.state.local.apply_observers import AppliedChanges
 from kvstore.version import STOPPING_LEVEL
 from raft.internal import InternalApi
 from tests.kvstore.proxy.application import Application
-from tests.support.cluster import eventually
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
+from tests.support.processes.cluster import eventually
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from kvstore.feeds.output_buffers import (
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, Reply, join_encoded
 from kvstore.protocol.resp import encode_chunked, encode_reply
 from raft.util.clock import REAL_CLOCK, Clock
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually
 
 MIB = 1 << 20
 CLIENTS = 40

@@ -13,8 +13,8 @@ from kvstore.errors import TooLargeError
 from kvstore.feeds.pubsub import PubSub, SubscriptionKind
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.version import PROGRAM
-from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection
 
 
 class Listener:

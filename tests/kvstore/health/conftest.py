@@ -14,7 +14,7 @@ from kvstore.backups import backup_schedule
 from kvstore.manager import remote_cluster
 from kvstore.watchdog import watchdog
 from tests.kvstore.health.stage import Stage
-from tests.support.local_cluster import local_cluster
+from tests.support.in_process.local_cluster import local_cluster
 
 
 @pytest.fixture

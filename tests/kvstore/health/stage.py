@@ -19,8 +19,8 @@ from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
 from kvstore.settings.address import Address
 from tests.raft.support.ports import find_free_ports
-from tests.support.cluster import ANSWER_S
-from tests.support.local_cluster import LocalCluster, Node
+from tests.support.in_process.local_cluster import LocalCluster, Node
+from tests.support.processes.cluster import ANSWER_S
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ FILES = (
     "tests/kvstore/health/test_matrix.py",
     "tests/kvstore/health/test_observers.py",
     "tests/kvstore/access/test_credential_sources.py",
-    "tests/kvstore/cluster/test_witness.py",
+    "tests/cluster/test_witness.py",
 )
 
 

@@ -17,7 +17,7 @@ from kvstore.text import manual_links
 from kvstore.version import PROGRAM
 from raft.status import Alarm, AlarmKind
 from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
-from tests.support.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import agree_on, client_of
 
 # node1 leads, and node2 reports.
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True, voters=3, failures_tolerated=1)

@@ -44,9 +44,9 @@ from raft.transport.tls import Certificates
 from tests.kvstore.health.stage import Stage, cure_command, printed, provokes
 from tests.raft.support.certificates import make_certificates
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.local_cluster import Client, Node, local_cluster
-from tests.support.older_server import older_program
+from tests.support.in_process.local_cluster import Client, Node, local_cluster
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster
+from tests.support.processes.older_server import older_program
 
 pytestmark = pytest.mark.slow
 

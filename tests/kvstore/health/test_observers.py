@@ -38,9 +38,9 @@ from kvstore.testing import Cluster
 from raft.core.membership import Identity
 from tests.kvstore.health.stage import cure_command, printed, provokes
 from tests.raft.support.ports import find_free_ports
-from tests.support import cluster as processes
-from tests.support.cluster import ANSWER_S, eventually
-from tests.support.local_cluster import Node, local_cluster
+from tests.support.in_process.local_cluster import Node, local_cluster
+from tests.support.processes import cluster as processes
+from tests.support.processes.cluster import ANSWER_S, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,15 @@ from kvstore.manager.status_table import render_status
 from kvstore.persistence import load_progress
 from kvstore.settings.address import Address
 from raft.util.clock import REAL_CLOCK
-from tests.dumps.test_replay import OLD, log_of, write
+from tests.compatibility.redis_files.test_replay import OLD, log_of, write
 from tests.kvstore.health.stage import printed
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Process, RespConnection, eventually
+from tests.support.processes.cluster import (
+    SHORT_TIMERS,
+    WAIT_TIMEOUT_S,
+    Process,
+    RespConnection,
+    eventually,
+)
 from tests.support.sampling import sample
 
 pytestmark = pytest.mark.cluster

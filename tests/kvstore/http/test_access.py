@@ -27,7 +27,7 @@ from raft.core.membership import Identity
 from raft.status import NodeStatus
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
-from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
 from tests.support.states import write
 
 ME = Identity("c", "m", "node1")

@@ -22,8 +22,8 @@ from kvstore.state.system_keys import USER
 from kvstore.version import PROGRAM
 from tests.kvstore.http.test_access import answer, ask, http_port, login
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
 

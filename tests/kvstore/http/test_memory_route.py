@@ -18,8 +18,8 @@ from kvstore.version import PROGRAM
 from tests.kvstore.http.test_access import answer, http_port, login
 from tests.kvstore.http.test_command_route import service_of
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
 pytestmark = pytest.mark.slow

@@ -24,7 +24,7 @@ from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_latency
 from tests.kvstore.connections.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

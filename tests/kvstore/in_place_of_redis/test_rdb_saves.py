@@ -20,8 +20,8 @@ from kvstore.settings.value_types import parse_save_points
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.manager.managed import Cluster, managers
-from tests.support.fake_cluster import closed_address
+from tests.kvstore.manager.managed import Cluster, managers
+from tests.support.in_process.fake_cluster import closed_address
 
 
 @pytest.fixture

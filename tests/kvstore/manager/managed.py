@@ -1,4 +1,4 @@
-"""Managers of fake nodes (``tests/manager/fake_node.py``), as objects and as a program."""
+"""Managers of fake nodes (``tests/kvstore/manager/fake_node.py``), as objects and as a program."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.program import ROOT
 
 FAKE_NODE = Path(__file__).with_name("fake_node.py")

@@ -19,7 +19,14 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import OK, Reply
 from kvstore.settings.parsing import parse_settings
 from kvstore.text.progress_reports import ManagerError, silent
-from tests.support.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster, Process, ask, eventually
+from tests.support.processes.cluster import (
+    SHORT_TIMERS,
+    STEADY_TIMERS,
+    Cluster,
+    Process,
+    ask,
+    eventually,
+)
 
 ADMIN = "user admin on >hunter2 ~* &* +@all\n"
 HASHED = f"user admin on #{hash_password(b'hunter2')} ~* &* +@all\n"

@@ -13,7 +13,7 @@ import pytest
 
 from cluster_manager import ManagerError, main
 from kvstore.state.store import KeyValueStore
-from tests.manager.managed import Cluster, command, run
+from tests.kvstore.manager.managed import Cluster, command, run
 from tests.raft.support.waits import eventually
 from tests.support.states import flush, open_db, snapshot, write_lines
 

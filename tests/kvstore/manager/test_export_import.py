@@ -28,7 +28,7 @@ from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 from raft.util.json_input import DEPTH_MAX
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES as RDB_VALUES
 from tests.support.real_redis import real_redis
 

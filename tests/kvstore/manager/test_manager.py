@@ -26,9 +26,9 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import parse_settings
-from tests.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run
+from tests.kvstore.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.program import ROOT
 
 

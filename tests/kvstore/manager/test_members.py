@@ -14,9 +14,9 @@ import pytest
 
 from cluster_manager import ManagerError
 from kvstore.manager.node_client import query_node
-from tests.manager.managed import Cluster, FakeTimeoutClock, command, run
+from tests.kvstore.manager.managed import Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
 

@@ -28,7 +28,7 @@ from kvstore.manager.migration.preflight import PreflightReport, unreachable_tar
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.protocol.slot_map import SLOTS
 from kvstore.text.progress_reports import ManagerError
-from tests.support.cluster import STEADY_TIMERS, Cluster, eventually
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 from tests.support.real_redis import real_redis
 

@@ -20,7 +20,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.settings.parsing import parse_settings
 from raft.storage.wal_format import IDENTITY_NAME
 from tests.raft.support.waits import eventually
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Process
+from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Process
 from tests.support.program import ROOT
 
 

@@ -1,6 +1,6 @@
 """Operations on real nodes while a client writes: it loses no write and sees no error.
 
-``tests/manager/test_members.py`` tests what the manager says and refuses, with fake nodes.
+``tests/kvstore/manager/test_members.py`` tests what the manager says and refuses, with fake nodes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,13 @@ from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
-from tests.support.cluster import ENDLESS_TIMERS, STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.processes.cluster import (
+    ENDLESS_TIMERS,
+    STEADY_TIMERS,
+    WAIT_TIMEOUT_S,
+    Cluster,
+    eventually,
+)
 
 pytestmark = pytest.mark.cluster
 

@@ -22,8 +22,8 @@ from kvstore.manager.timestamps import format_time
 from kvstore.persistence.snapshots import load_state_from_db_file
 from kvstore.text.progress_reports import ManagerError, silent
 from tests.kvstore.backups.test_point_in_time import write_backup
-from tests.support.cluster import STEADY_TIMERS, Cluster
 from tests.support.member_directories import AHEAD_MS, entries, second, write_member
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 KEYS: Final = 3000
 VALUE: Final = "x" * 400

@@ -17,9 +17,9 @@ from kvstore.client.login import Login
 from kvstore.manager import local_node_registry
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.address import Address
-from tests.manager.managed import Cluster, FakeTimeoutClock, command, run
+from tests.kvstore.manager.managed import Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 
 def endpoints(cluster: Cluster, *node_ids: str) -> str:

@@ -16,12 +16,12 @@ from kvstore.client import Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.text.progress_reports import silent
-from tests.differential.servers import redis_server
+from tests.compatibility.redis_replies.servers import redis_server
 from tests.kvstore.feeds.psync.test_real_replica import connect, contents
-from tests.support.cluster import SHORT_TIMERS, Cluster, RespConnection, eventually
-from tests.whole_system.cluster import Cluster as SimulatedCluster
-from tests.whole_system.kernel.disks import MOUNT_ROOT
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster as SimulatedCluster
+from tests.simulated.whole_system.kernel.disks import MOUNT_ROOT
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, RespConnection, eventually
 
 pytestmark = pytest.mark.proof
 

@@ -15,8 +15,8 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import current_login, use_cluster_secret, use_login
 from kvstore.text.progress_reports import silent
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import CLIENT_S, STEADY_TIMERS, Cluster
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import CLIENT_S, STEADY_TIMERS, Cluster
+from tests.support.processes.older_server import older_program
 
 SECRET, REPAIR = "--cluster-secret-file=secret", "repair.acl"
 

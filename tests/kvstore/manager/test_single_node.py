@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from cluster_manager import ManagerError, main
-from tests.manager.managed import FAKE_NODE, Cluster
+from tests.kvstore.manager.managed import FAKE_NODE, Cluster
 
 pytestmark = pytest.mark.cluster
 

@@ -11,7 +11,7 @@ from kvstore.health.codes import Code
 from kvstore.memory.consumer_reserve import DISK_GROWTH_BYTES
 from kvstore.version import PROGRAM
 from raft.core.messages import DiskSpace
-from tests.support.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import agree_on, client_of
 from tests.support.sampling import sample
 from tests.support.states import write, write_lines
 

@@ -19,9 +19,9 @@ from kvstore.state.entry_payload import encode_batch
 from kvstore.state.memory_budget import data_bytes_max
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.differential.histories import random_writes
+from tests.compatibility.redis_replies.histories import random_writes
 from tests.raft.support.clock import SteppedClock
-from tests.support.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import agree_on, client_of
 from tests.support.states import NOW, apply_one, small_blocks, state, write
 
 MIB = 1 << 20

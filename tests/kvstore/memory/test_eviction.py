@@ -16,7 +16,7 @@ from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import inline_envelope
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, read_one, write, write_lines
 
 KEYS = 1000

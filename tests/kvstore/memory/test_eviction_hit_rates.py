@@ -19,7 +19,7 @@ from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW
 
 KEYS_HELD = 1000

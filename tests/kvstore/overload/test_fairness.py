@@ -12,7 +12,7 @@ import pytest
 from kvstore.errors import KVError
 from kvstore.overload import fair_queue
 from tests.kvstore.execution.test_resume import Batch, Wire
-from tests.support.local_cluster import Client, ClosedError, local_cluster
+from tests.support.in_process.local_cluster import Client, ClosedError, local_cluster
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.clock import ManualLoop
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 
 class Limited:

@@ -17,7 +17,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.overload import thread_starter
 from kvstore.overload.thread_starter import ThreadStarter
 from tests.kvstore.system.test_thread_limit import limit_in
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 PING, PONG = b"*1\r\n$4\r\nPING\r\n", b"+PONG\r\n"
 Burst = Callable[[int], list[socket.socket]]

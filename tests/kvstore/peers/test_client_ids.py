@@ -14,7 +14,7 @@ from kvstore.state.system_keys import NODE_NUMBERS
 from kvstore.version import NODE_NUMBERS_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import Member, Membership
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
 NOW_MS = 1_800_000_000_000  # 2027

@@ -11,7 +11,7 @@ from kvstore.persistence import state_schema
 from kvstore.persistence.state_db import StateDb
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import flush, write
 
 

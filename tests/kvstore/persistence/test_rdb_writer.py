@@ -30,7 +30,7 @@ from kvstore.persistence.state_db import StateDb
 from kvstore.state.function_libraries import Library, encode_libraries
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import DATABASE_COUNT, LIBRARIES
-from tests.support.cluster import eventually
+from tests.support.processes.cluster import eventually
 from tests.support.program import ROOT
 from tests.support.states import NOW, flush, open_db, small_blocks, snapshot, write, write_lines
 

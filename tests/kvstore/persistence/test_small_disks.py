@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from tests.whole_system.cluster import Cluster, Node, eventually
-from tests.whole_system.connections import Error, encode
-from tests.whole_system.history import history
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.connections import Error, encode
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

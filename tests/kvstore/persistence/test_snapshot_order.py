@@ -1,7 +1,7 @@
 """The order of steps where the store's file is restored, saved, or received from a leader.
 
 Each of these was found missing by a mutant that no other test noticed (see
-``tests/mutants/table.py``).
+``tests/project/mutants/table.py``).
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from kvstore.server_commands.admin_commands import stream_backup
 from raft.core.messages import SnapshotChunk, SnapshotOutcome
 from raft.requests.pending import PendingRequest
 from tests.raft.support.snapshotter_harness import SnapshotterHarness, no_space
-from tests.support.prompt_node import PromptNode
+from tests.support.in_process.prompt_node import PromptNode
 
 CHUNK = SnapshotChunk("leader", "me", 1, 5, 0, bytes(100), False)
 

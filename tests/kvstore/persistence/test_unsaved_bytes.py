@@ -14,7 +14,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.differential.histories import random_writes
+from tests.compatibility.redis_replies.histories import random_writes
 from tests.support.states import NOW, apply_one, flush, load, open_db, small_blocks, write
 
 NUMBERS_BYTES = 24  # of a row on the disk: its database, version, expiry and lengths

@@ -15,7 +15,7 @@ from kvstore.protocol.keyspace_events import (
     parse_event_classes,
 )
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, RawClient, agree_on
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from collections import deque
 from kvstore.failover.commands import pack
 from kvstore.failover.errors import ReplyError
 from kvstore.proxy.reply_scanner import ReplyScanner, decode
-from tests.support.cluster import ANSWER_S, eventually
+from tests.support.processes.cluster import ANSWER_S, eventually
 
 CLOSED = "(closed)"
 

@@ -9,8 +9,8 @@ import pytest
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application, address_of
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
-from tests.support.cluster import STEADY_TIMERS
-from tests.support.proxy import ProxyProcess
+from tests.support.processes.cluster import STEADY_TIMERS
+from tests.support.processes.proxy import ProxyProcess
 
 
 @pytest.fixture

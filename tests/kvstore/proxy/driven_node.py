@@ -29,7 +29,7 @@ from kvstore.protocol.replies import Encoded, join_encoded
 from kvstore.service.service import Service
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
 
 PASSWORD: Final = "a-password-for-tests"
 _FIRST_ID: Final = 2**61

@@ -13,11 +13,11 @@ from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, Application, packed
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import ANSWER_S, STEADY_TIMERS, eventually
-from tests.support.cluster import Cluster as ProgramCluster
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import ANSWER_S, STEADY_TIMERS, eventually
+from tests.support.processes.cluster import Cluster as ProgramCluster
+from tests.support.processes.older_server import older_program
+from tests.support.processes.proxy import ProxyProcess
 from tests.support.program import ROOT
-from tests.support.proxy import ProxyProcess
 
 pytestmark = pytest.mark.cluster
 
@@ -130,8 +130,8 @@ OTHER_HOST = """
 import socket
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application, address_of, packed
-from tests.support.cluster import STEADY_TIMERS
-from tests.support.proxy import ProxyProcess
+from tests.support.processes.cluster import STEADY_TIMERS
+from tests.support.processes.proxy import ProxyProcess
 
 with Cluster(1) as cluster, ProxyProcess(map(address_of, cluster.nodes), "--host=0.0.0.0") as proxy:
     with Application(proxy.port) as local:

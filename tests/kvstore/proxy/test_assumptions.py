@@ -16,7 +16,7 @@ from kvstore.failover.sent_scripts import CONNECTION_SCRIPTS_MAX
 from kvstore.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, packed
-from tests.support.cluster import ANSWER_S, STEADY_TIMERS, eventually
+from tests.support.processes.cluster import ANSWER_S, STEADY_TIMERS, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -14,7 +14,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.proxy.command_line import main
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application
-from tests.support.cluster import ANSWER_S
+from tests.support.processes.cluster import ANSWER_S
 
 
 @pytest.fixture(autouse=True)

@@ -14,10 +14,10 @@ import pytest
 
 from tests.kvstore.proxy.application import CLOSED, Application
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
-from tests.support.cluster import ANSWER_S, SHORT_TIMERS, eventually
-from tests.whole_system.cluster import Cluster
-from tests.whole_system.proxy_process import SimulatedProxy
-from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.proxy_process import SimulatedProxy
+from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.support.processes.cluster import ANSWER_S, SHORT_TIMERS, eventually
 
 pytestmark = pytest.mark.proof
 

@@ -25,7 +25,7 @@ from kvstore.redis import Redis
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, Application
 from tests.kvstore.proxy.test_access import files, tls_flags  # noqa: F401
-from tests.support.cluster import ANSWER_S, eventually
+from tests.support.processes.cluster import ANSWER_S, eventually
 
 pytestmark = pytest.mark.cluster
 

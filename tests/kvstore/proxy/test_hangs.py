@@ -14,7 +14,7 @@ import pytest
 import redis
 
 import kvstore.redis
-from tests.whole_system.cluster import (
+from tests.simulated.whole_system.cluster import (
     PORT,
     PROXY_ADDRESS,
     PROXY_PORT,
@@ -23,11 +23,11 @@ from tests.whole_system.cluster import (
     add_machine,
     eventually,
 )
-from tests.whole_system.connections import Connection
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import own_program
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.connections import Connection
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import own_program
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import packed
-from tests.support.cluster import eventually
+from tests.support.processes.cluster import eventually
 
 pytestmark = [
     pytest.mark.cluster,

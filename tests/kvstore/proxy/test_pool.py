@@ -14,10 +14,10 @@ import pytest
 
 from kvstore.proxy.pool import IDLE_S
 from tests.kvstore.proxy.application import CLOSED, Application
-from tests.whole_system.cluster import Cluster, eventually
-from tests.whole_system.history import history
-from tests.whole_system.proxy_process import SimulatedProxy
-from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, eventually
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.proxy_process import SimulatedProxy
+from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

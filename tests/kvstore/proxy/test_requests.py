@@ -15,8 +15,8 @@ from kvstore.manager.node_client import parse_reply
 from kvstore.redis import NotExactlyOnceWarning, Redis
 from tests.kvstore.proxy.application import CLOSED, packed
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
-from tests.support.cluster import eventually
-from tests.support.proxy import ProxyProcess
+from tests.support.processes.cluster import eventually
+from tests.support.processes.proxy import ProxyProcess
 
 pytestmark = pytest.mark.cluster
 

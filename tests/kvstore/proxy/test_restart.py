@@ -23,9 +23,9 @@ from kvstore.proxy.node_socket import Connector
 from kvstore.proxy.shared import Shared
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, Application, address_of, packed
-from tests.support.cluster import ANSWER_S, eventually
+from tests.support.processes.cluster import ANSWER_S, eventually
+from tests.support.processes.proxy import PATIENT
 from tests.support.program import ROOT
-from tests.support.proxy import PATIENT
 
 pytestmark = pytest.mark.cluster
 

@@ -24,10 +24,10 @@ from kvstore import testing
 from kvstore.failover.nodes import shared_node, split_url
 from kvstore.redis import NoNodeError, NotExactlyOnceWarning, discovery
 from kvstore.redis.options import login_options
-from tests.differential.servers import redis_server
+from tests.compatibility.redis_replies.servers import redis_server
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 from tests.support.program import ROOT
 
 

@@ -26,7 +26,7 @@ from kvstore.redis import (
 from kvstore.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
-from tests.support.cluster import STEADY_TIMERS
+from tests.support.processes.cluster import STEADY_TIMERS
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.cluster

@@ -14,7 +14,7 @@ import kvstore.redis
 import kvstore.redis.asyncio
 from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
 
 IDLE_COUNT = 10
 

@@ -9,8 +9,8 @@ import pytest
 
 import kvstore.redis
 import kvstore.redis.asyncio
-from tests.whole_system.cluster import Cluster
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -15,11 +15,11 @@ import redis
 from kvstore.manager.ports import find_free_ports
 from kvstore.redis import NotExactlyOnceWarning, Redis, UnreachableError
 from kvstore.testing import Cluster
-from tests.differential.servers import redis_server
+from tests.compatibility.redis_replies.servers import redis_server
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.waits import eventually
-from tests.support.cluster import STEADY_TIMERS
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import STEADY_TIMERS
+from tests.support.processes.older_server import older_program
 
 pytestmark = pytest.mark.cluster
 

@@ -21,8 +21,8 @@ from kvstore.redis import Redis
 from tests.kvstore.redis_client.conftest import Clients
 from tests.kvstore.redis_client.proxy import Proxy
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
-from tests.whole_system.cluster import Cluster
-from tests.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

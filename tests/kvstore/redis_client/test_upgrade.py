@@ -7,8 +7,8 @@ import pytest
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.redis import NotExactlyOnceWarning, Redis
 from kvstore.version import PROGRAM
-from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.older_server import older_program
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster
+from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

@@ -29,8 +29,8 @@ from kvstore.version import CALLS_LEVEL, PROGRAM, SCRIPT_MESSAGES_LEVEL
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import read_one, write
 
 INCREMENT = [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"]

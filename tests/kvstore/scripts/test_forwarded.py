@@ -1,6 +1,6 @@
 """Script requests that go by message, between a secondary and a primary without threads or I/O.
 
-``tests/whole_system/workloads/orders.py`` adds Raft and random faults, ``test_any_node.py`` real nodes.
+``tests/simulated/whole_system/workloads/orders.py`` adds Raft and random faults, ``test_any_node.py`` real nodes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from kvstore.version import PROGRAM
 from raft.core import errors
 from raft.requests.tracker import WritableLeader
 from tests.raft.support.clock import ManualLoop
-from tests.support.prompt_node import agree_on, client_of, forward_scripts_to_itself
+from tests.support.in_process.prompt_node import agree_on, client_of, forward_scripts_to_itself
 from tests.support.states import write
 
 CODE = b"return redis.call('INCR', KEYS[1]) -- " + b"x" * 1000

@@ -13,8 +13,8 @@ from kvstore.connections.listener import TCPServer
 from kvstore.state import function_libraries
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import FUNCTIONS_LEVEL, PROGRAM
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

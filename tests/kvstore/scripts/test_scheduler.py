@@ -39,8 +39,13 @@ from kvstore.statistics import stats as stats_module
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, eventually
-from tests.support.prompt_node import PromptNode, agree_on, client_of, forward_scripts_to_itself
+from tests.support.in_process.prompt_node import (
+    PromptNode,
+    agree_on,
+    client_of,
+    forward_scripts_to_itself,
+)
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection, eventually
 from tests.support.rdb_values import VALUES
 from tests.support.states import write
 

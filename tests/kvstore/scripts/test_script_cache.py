@@ -14,9 +14,9 @@ from kvstore.scripts.script_cache import sha_of
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import SCRIPT
 from kvstore.version import PROGRAM
-from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.older_server import older_program
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster
+from tests.support.processes.older_server import older_program
 from tests.support.states import flush, load, open_db, write
 
 

@@ -19,7 +19,7 @@ from kvstore.state.entry_payload import decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 # Does the commands that it gets as JSON, and returns their replies.
 _SCRIPT = """

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.local_cluster import LocalCluster, Node, local_cluster
+from tests.support.in_process.local_cluster import LocalCluster, Node, local_cluster
 
 pytestmark = pytest.mark.slow
 

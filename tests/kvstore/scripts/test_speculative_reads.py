@@ -30,8 +30,8 @@ from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
 from tests.support.states import write
 
 READ = b"return redis.call('GET', KEYS[1])"

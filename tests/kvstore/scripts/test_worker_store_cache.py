@@ -26,7 +26,7 @@ from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.sampling import sample
 from tests.support.states import NOW, read_one, write
 

@@ -25,8 +25,8 @@ from raft.core.membership import Identity, Member, MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import NO_ELECTIONS, Cluster, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.processes.cluster import NO_ELECTIONS, Cluster, eventually
 from tests.support.states import write
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.errors import OutcomeUnknownError
 from kvstore.protocol.resp import encode_push
-from tests.support.cluster import Cluster, RespConnection, eventually
+from tests.support.processes.cluster import Cluster, RespConnection, eventually
 
 pytestmark = pytest.mark.cluster
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import ForbiddenError
-from tests.support.cluster import Cluster, RespConnection, eventually
+from tests.support.processes.cluster import Cluster, RespConnection, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

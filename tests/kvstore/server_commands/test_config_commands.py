@@ -11,7 +11,7 @@ import redis
 from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.prompt_node import RawClient, agree_on, client_of, connect
+from tests.support.in_process.prompt_node import RawClient, agree_on, client_of, connect
 
 
 def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: TCPServer) -> None:

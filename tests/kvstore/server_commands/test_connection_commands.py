@@ -14,8 +14,8 @@ from kvstore.server_commands.connection_commands import NAME_BYTES_MAX
 from kvstore.state.pause import Pause
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 # Of Redis 7.0.15.
 FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem

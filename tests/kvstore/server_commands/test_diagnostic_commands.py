@@ -23,8 +23,8 @@ from kvstore.version import PROGRAM
 from raft.core.entries import Entry
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.processes.cluster import eventually
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from raft.core.membership import Member
 from raft.core.ready import Role
 from raft.status import NodeStatus
 from tests.raft.support.clock import SteppedClock
-from tests.support.prompt_node import PromptNode, RawClient, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, serving
 
 
 class FollowingNode(PromptNode):

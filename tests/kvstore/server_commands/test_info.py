@@ -16,7 +16,7 @@ from kvstore.statistics.stats import OverLimitTimer
 from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
-from tests.support.prompt_node import PromptNode, agree_on, blocked, client_of, connect
+from tests.support.in_process.prompt_node import PromptNode, agree_on, blocked, client_of, connect
 from tests.support.states import write
 
 EXPORTER_FIELDS = Path(__file__).with_name("exporter_fields.txt")

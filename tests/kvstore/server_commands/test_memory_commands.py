@@ -24,7 +24,7 @@ from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS
 from kvstore.data.table import key_table
 from kvstore.protocol.replies import Argv
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from kvstore.server_commands import info
 from kvstore.server_commands.admin_commands import cluster_fields
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
 from kvstore.version import PROGRAM
-from tests.support.local_cluster import local_cluster
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.local_cluster import local_cluster
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from kvstore.protocol.keyless_command_checks import PROBE_TOKENS_MAX
 from kvstore.testing import Cluster
 from tests.kvstore.execution.test_resume import Batch, Wire
 from tests.raft.support.waits import eventually
-from tests.support.cluster import STEADY_TIMERS
+from tests.support.processes.cluster import STEADY_TIMERS
 
 pytestmark = pytest.mark.cluster
 

@@ -14,7 +14,7 @@ from kvstore.version import PROGRAM
 from raft.status import Availability, availability
 from tests.kvstore.execution.test_resume import Wire
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 
 PROBE = "ONCE PROBE STATE"
 

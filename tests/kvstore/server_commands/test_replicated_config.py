@@ -21,8 +21,8 @@ from kvstore.state.entry_payload import encode_argvs, encode_payload
 from kvstore.state.system_keys import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind
-from tests.support.cluster import STEADY_TIMERS, Cluster, ask
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster, ask
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus
-from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
 
 
 @pytest.mark.parametrize("name", ["SAVE", "BGSAVE", "BGREWRITEAOF", "LASTSAVE"])

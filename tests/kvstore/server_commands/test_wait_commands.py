@@ -21,9 +21,9 @@ from raft.internal import InternalApi
 from raft.status import MemberStatus, NodeStatus
 from tests.kvstore.execution.test_resume import Batch, Wire
 from tests.raft.support.waits import eventually
-from tests.support.cluster import Cluster, RespConnection
-from tests.support.older_server import older_program
-from tests.support.prompt_node import PromptNode, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
+from tests.support.processes.cluster import Cluster, RespConnection
+from tests.support.processes.older_server import older_program
 
 
 @pytest.mark.slow

@@ -9,8 +9,8 @@ import pytest
 from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
+from tests.support.processes.cluster import eventually
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from kvstore.persistence.state_machine import commands_in
 from kvstore.service.proposals import EXPIRY_BACKLOG_KEYS_MAX
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
 KEYS = 4000

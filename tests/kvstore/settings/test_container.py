@@ -21,7 +21,7 @@ from kvstore.settings.config import ConfigError
 from kvstore.settings.container import NO_PASSWORD
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.passwords import why_unreadable
-from tests.support.cluster import Process, eventually
+from tests.support.processes.cluster import Process, eventually
 from tests.support.program import ROOT
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()

@@ -10,7 +10,7 @@ import redis
 
 from kvstore.connections.listener import TCPServer
 from kvstore.settings import fd_limit
-from tests.support.prompt_node import client_of
+from tests.support.in_process.prompt_node import client_of
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import agree_on, client_of
 from tests.support.states import write
 
 

@@ -24,7 +24,7 @@ from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import PROGRAM
-from tests.differential.histories import HistoryGenerator
+from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.support.effects import RecordedEffects
 from tests.support.states import NOW, read_one, small_blocks
 from tests.support.stored_rows import StoredRows

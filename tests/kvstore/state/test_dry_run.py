@@ -25,8 +25,8 @@ from kvstore.state.entry_payload import (
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import ATOMIC_REFUSALS_LEVEL, PROGRAM
-from tests.differential.histories import random_writes
-from tests.support.prompt_node import agree_on, client_of
+from tests.compatibility.redis_replies.histories import random_writes
+from tests.support.in_process.prompt_node import agree_on, client_of
 from tests.support.states import NOW, apply_one, small_blocks, state, write, write_lines
 
 MIB = 1 << 20

@@ -22,7 +22,7 @@ from kvstore.state.store import LEVEL_1, ClusterLevel, KeyValueStore
 from kvstore.version import PROGRAM, UNIX_EXPIRY_LEVEL, USERS_LEVEL
 from raft.core.errors import NewerProgramNeededError, NoLeaderError, NotLeaderError
 from raft.core.membership import Member
-from tests.support.prompt_node import PromptNode, RawClient, agree_on
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 from tests.support.states import NOW, flush, load, open_db, read_one, snapshot, state, write
 
 FLOOR = 1_700_000_000_000_000

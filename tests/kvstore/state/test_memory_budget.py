@@ -21,7 +21,7 @@ from kvstore.state.memory_budget import (
     physical_memory_bytes,
     process_memory_limit_bytes,
 )
-from tests.support.cluster import Cluster, RespConnection
+from tests.support.processes.cluster import Cluster, RespConnection
 
 MIB = 1 << 20
 

@@ -26,7 +26,7 @@ from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import MIGRATION_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 SHARDS = [
     Shard(0, 8191, [ShardNode("10.0.0.1", 7001, "a"), ShardNode("10.0.0.3", 7003, "c")]),

@@ -31,8 +31,8 @@ from raft.core.messages import FIRST_VERSION
 from raft.driver.peers import Peers
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
+from tests.support.in_process.store_trio import StoreTrio, command
 from tests.support.states import read_one
-from tests.support.store_trio import StoreTrio, command
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
 

@@ -76,7 +76,7 @@ def node() -> Node:
 # ---- Replies ------------------------------------------------------------------------------------
 
 # Request -> reply: +simple string, !error, or JSON (its strings are bulk strings). Each block has a
-# store of its own. NOW is 1700000000 s. These are the rules that tests/differential can't ask Redis
+# store of its own. NOW is 1700000000 s. These are the rules that tests/compatibility/redis_replies can't ask Redis
 # 7.0.15 about, for it has no exact times, no IFEQ, DELEX, CAS or GETS; and a few others, so that a
 # gross mistake shows at once.
 CONVERSATIONS = """

@@ -19,8 +19,8 @@ from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import LoggedExec, ReadVersion, decode_exec, encode_exec
 from kvstore.version import PROGRAM
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.processes.cluster import eventually
 from tests.support.states import NOW, read_one, write
 
 ARGS = st.binary(max_size=20)

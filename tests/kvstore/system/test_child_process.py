@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.system import child_process
 from kvstore.system.child_process import TAIL_BYTES, run_supervised
-from tests.support.cluster import eventually
+from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

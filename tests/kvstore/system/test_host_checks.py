@@ -32,9 +32,14 @@ from kvstore.system.host_checks import (
     port_owner,
     root_warning,
 )
-from tests.manager.managed import command
-from tests.support.cluster import WAIT_TIMEOUT_S, RespConnection, ask, eventually
-from tests.support.single_node import SingleNode
+from tests.kvstore.manager.managed import command
+from tests.support.processes.cluster import (
+    WAIT_TIMEOUT_S,
+    RespConnection,
+    SingleNode,
+    ask,
+    eventually,
+)
 
 ROOT = SERVER_SCRIPT.parent
 

@@ -16,9 +16,9 @@ from kvstore.memory import free_pools
 from kvstore.settings.cgroups import cgroup_directories
 from kvstore.system import keepalive
 from raft.transport.sockets import is_closed_by_peer
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
+from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
+from tests.support.processes.proxy import ProxyProcess
 from tests.support.program import ROOT
-from tests.support.proxy import ProxyProcess
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="these are kernels like Linux")
 

@@ -20,8 +20,8 @@ from kvstore.system.thread_limit import TaskLimit
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK, Clock
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, connect, serving
+from tests.support.in_process.prompt_node import PromptNode, connect, serving
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 REFUSAL = b"-ERR max number of clients reached\r\n"
 

@@ -24,7 +24,7 @@ from kvstore.testing import Cluster, ClusterError, Node
 from kvstore.testing import cluster as cluster_module
 from kvstore.testing.supervisor import SupervisorProcess
 from kvstore.text.progress_reports import silent
-from tests.support.cluster import ENDLESS_TIMERS, WAIT_TIMEOUT_S, ask, eventually
+from tests.support.processes.cluster import ENDLESS_TIMERS, WAIT_TIMEOUT_S, ask, eventually
 from tests.support.program import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

@@ -1,6 +1,6 @@
 # For each rule of deploy/alerts.yml the state that it is for, and that it fires then:
-#   promtool test rules tests/alert_states.yml
-rule_files: [../deploy/alerts.yml]
+#   promtool test rules tests/project/deploy/alert_states.yml
+rule_files: [../../../deploy/alerts.yml]
 evaluation_interval: 1m
 
 tests:

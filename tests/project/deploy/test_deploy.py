@@ -22,7 +22,7 @@ from kvstore.proxy.server import DRAIN_S
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.endpoints import DEFAULT_PORT
 from kvstore.settings.parsing import parse_settings
-from tests.support.cluster import SHORT_TIMERS, Cluster, Process, eventually
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, Process, eventually
 from tests.support.program import PACKAGES, ROOT
 
 DEPLOY = ROOT / "deploy"

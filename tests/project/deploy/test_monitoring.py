@@ -14,10 +14,10 @@ import pytest
 from tests.kvstore.http.test_access import http_port
 from tests.kvstore.http.test_server import fetch
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[3]
 RULES = ROOT / "deploy/alerts.yml"
 PANELS = ROOT / "deploy/grafana.json"
-STATES = ROOT / "tests/alert_states.yml"
+STATES = ROOT / "tests/project/deploy/alert_states.yml"
 
 
 def test_alerts_when_nodes_are_down_then_some_need_no_figure_of_theirs() -> None:

@@ -1,4 +1,4 @@
-"""Write the real output into the guides and outputs.md: ``python -m tests.guides [STORY ...]``, as root.
+"""Write the real output into the guides and outputs.md: ``python -m tests.project.guides [STORY ...]``, as root.
 
 Only output that differs by more than ids, times and figures is rewritten. Read the diff: a wrong
 output is recorded as faithfully as a right one.
@@ -13,9 +13,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from tests.guides.machines import Machines
-from tests.guides.pages import MOMENT, Step, comparable, record
-from tests.guides.reader import LOOKS, STORIES, Reader
+from tests.project.guides.machines import Machines
+from tests.project.guides.pages import MOMENT, Step, comparable, record
+from tests.project.guides.reader import LOOKS, STORIES, Reader
 
 SETTLE_S: Final = 15  # for an election timeout, or a first backup and its upload
 

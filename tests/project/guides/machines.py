@@ -4,7 +4,7 @@ A machine's files are in memory. /etc and /usr begin as copy-on-write views of t
 directories are empty. It has its own users, processes and address. Only the Python that runs the tests
 is mounted into all machines, read-only. No packet leaves the network.
 
-``tests/guides/stand_ins.py`` has the programs that can't run for real here.
+``tests/project/guides/stand_ins.py`` has the programs that can't run for real here.
 """
 
 from __future__ import annotations

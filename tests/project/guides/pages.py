@@ -18,7 +18,7 @@ from tests.support.program import ROOT
 PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
 GUIDES: Final = PRODUCTION, DISASTER_RECOVERY
-OUTPUTS: Final = ROOT / "tests/guides/outputs.md"
+OUTPUTS: Final = ROOT / "tests/project/guides/outputs.md"
 MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
 _HEADING_OR_STEP: Final = re.compile(
     r"^#+ (?P<heading>[^\n]+)|"

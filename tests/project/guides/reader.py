@@ -12,9 +12,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from tests.guides.machines import ADDRESSES, Machines
-from tests.guides.pages import GUIDES, MOMENT, OUTPUTS, Step, comparable, steps, steps_with_outputs
-from tests.support.cluster import eventually
+from tests.project.guides.machines import ADDRESSES, Machines
+from tests.project.guides.pages import (
+    GUIDES,
+    MOMENT,
+    OUTPUTS,
+    Step,
+    comparable,
+    steps,
+    steps_with_outputs,
+)
+from tests.support.processes.cluster import eventually
 
 NODES: Final = ("kv1", "kv2", "kv3")
 RESTORE: Final = "Restore a backup on the three nodes"

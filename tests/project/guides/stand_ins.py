@@ -1,6 +1,6 @@
 """Process 1 of a test machine, and stand-ins for the programs that can't run on it.
 
-``tests/guides/machines.py`` installs this file as one program, and the name under which it is called
+``tests/project/guides/machines.py`` installs this file as one program, and the name under which it is called
 chooses its part. It imports nothing of ours. Arguments that a stand-in does not know make it fail.
 """
 

@@ -2,7 +2,7 @@
 
 Every block runs on the machines that it names, with the default timers, and must print what the page
 or ``outputs.md`` shows, apart from ids, times, figures and which node is primary.
-``python -m tests.guides`` rewrites that output after a message has changed.
+``python -m tests.project.guides`` rewrites that output after a message has changed.
 
 The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. These are stand-ins:
 
@@ -25,10 +25,10 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.cli.manual import pages, search
-from tests.guides.machines import ADDRESSES, Machines
-from tests.guides.pages import GUIDES, OUTPUTS, Step, comparable, steps, steps_with_outputs
-from tests.guides.reader import STORIES, Reader, ReleasedReader, RepeatingReader
-from tests.offered.examples import git
+from tests.compatibility.releases.examples import git
+from tests.project.guides.machines import ADDRESSES, Machines
+from tests.project.guides.pages import GUIDES, OUTPUTS, Step, comparable, steps, steps_with_outputs
+from tests.project.guides.reader import STORIES, Reader, ReleasedReader, RepeatingReader
 from tests.raft.support.released import RELEASED
 
 

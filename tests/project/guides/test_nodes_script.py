@@ -1,6 +1,6 @@
 """deploy/nodes.sh stops at the first fault, and says what it is. The programs that it calls are stubs here.
 
-``test_guides.py`` and ``tests/offered/test_rollback.py`` run the script against real nodes.
+``test_guides.py`` and ``tests/compatibility/releases/test_rollback.py`` run the script against real nodes.
 """
 
 from __future__ import annotations

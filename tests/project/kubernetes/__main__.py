@@ -1,6 +1,6 @@
 """``make kubernetes``: the life cycle of the Helm chart under a real control plane.
 
-    python -m tests.kubernetes [PYTEST'S FLAGS, such as -k drain]
+    python -m tests.project.kubernetes [PYTEST'S FLAGS, such as -k drain]
 
 This runs the files of SCENARIOS in new network, mount and PID namespaces, so no process, mount or
 address outlives it. Helm, kubectl, kube-apiserver, kube-controller-manager, etcd and the image are
@@ -26,7 +26,7 @@ import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 
-from tests.kubernetes import images
+from tests.project.kubernetes import images
 from tests.support.program import ROOT
 
 SCENARIOS = ("in_place_of_redis.py", "faults.py", "scenarios.py")
@@ -63,14 +63,22 @@ def main():
         images.make_base(cache)
     work = Path(tempfile.mkdtemp(prefix="kv-kubernetes-"))
     unshare = "unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"
-    pytest = "pytest", "-p", "tests.kubernetes.fixtures", "--noconftest", "-sv", "-n0", "--tb=short"
+    pytest = (
+        "pytest",
+        "-p",
+        "tests.project.kubernetes.fixtures",
+        "--noconftest",
+        "-sv",
+        "-n0",
+        "--tb=short",
+    )
     variables = {**os.environ, "KV_TEST_CACHE": str(cache), "KV_TEST_WORK": str(work)}
     command = [
         *unshare,
         sys.executable,
         "-m",
         *pytest,
-        *(f"tests/kubernetes/{name}" for name in SCENARIOS),
+        *(f"tests/project/kubernetes/{name}" for name in SCENARIOS),
         *sys.argv[1:],
     ]
     status = 1

@@ -17,8 +17,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from tests.kubernetes import memory_limit
-from tests.kubernetes.control_plane import wait_until
+from tests.project.kubernetes import memory_limit
+from tests.project.kubernetes.control_plane import wait_until
 
 
 def expand(text, variables):

@@ -12,7 +12,7 @@ import threading
 import time
 from contextlib import suppress
 
-from tests.kubernetes.images import run
+from tests.project.kubernetes.images import run
 
 CONTROLLERS = (
     "statefulset,job,disruption,endpointslice,garbagecollector,namespace,serviceaccount,"

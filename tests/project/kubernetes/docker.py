@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import signal
 
-from tests.kubernetes.containers import Container
-from tests.kubernetes.control_plane import PATIENCE_S, wait_until
-from tests.kubernetes.images import run
+from tests.project.kubernetes.containers import Container
+from tests.project.kubernetes.control_plane import PATIENCE_S, wait_until
+from tests.project.kubernetes.images import run
 
 
 class Docker:

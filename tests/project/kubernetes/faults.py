@@ -13,10 +13,10 @@ import signal
 import pytest
 import redis
 
-from tests.kubernetes.control_plane import wait_until
-from tests.kubernetes.network import Dns
-from tests.kubernetes.steps import cli, images_of, manual_commands, take_down
-from tests.kubernetes.users import Application
+from tests.project.kubernetes.control_plane import wait_until
+from tests.project.kubernetes.network import Dns
+from tests.project.kubernetes.steps import cli, images_of, manual_commands, take_down
+from tests.project.kubernetes.users import Application
 
 
 def exits_of(release):

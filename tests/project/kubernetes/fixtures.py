@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.kubernetes import images
-from tests.kubernetes.control_plane import ControlPlane, say
-from tests.kubernetes.docker import Docker
-from tests.kubernetes.kubelet import Kubelet
-from tests.kubernetes.network import IPV4, Network
-from tests.kubernetes.object_store import ObjectStore
-from tests.kubernetes.users import Application, Namespace, Release
+from tests.project.kubernetes import images
+from tests.project.kubernetes.control_plane import ControlPlane, say
+from tests.project.kubernetes.docker import Docker
+from tests.project.kubernetes.kubelet import Kubelet
+from tests.project.kubernetes.network import IPV4, Network
+from tests.project.kubernetes.object_store import ObjectStore
+from tests.project.kubernetes.users import Application, Namespace, Release
 from tests.support.program import ROOT
 
 RELEASES = {"0.8.0": "b0c9e748", "0.9.0": "87558be4"}

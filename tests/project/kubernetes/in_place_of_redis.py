@@ -11,7 +11,7 @@ import shlex
 
 import pytest
 
-from tests.kubernetes.control_plane import wait_until
+from tests.project.kubernetes.control_plane import wait_until
 from tests.support.program import ROOT
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()

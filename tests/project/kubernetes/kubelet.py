@@ -7,9 +7,9 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from tests.kubernetes.machines import Machines
-from tests.kubernetes.network import Dns
-from tests.kubernetes.pods import Pod
+from tests.project.kubernetes.machines import Machines
+from tests.project.kubernetes.network import Dns
+from tests.project.kubernetes.pods import Pod
 
 POLL_S = 0.5
 

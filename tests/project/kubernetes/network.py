@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from tests.kubernetes.images import run
+from tests.project.kubernetes.images import run
 
 DNS_TTL_S = 5  # CoreDNS's default, for answers and denials
 

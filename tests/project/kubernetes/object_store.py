@@ -9,7 +9,7 @@ import socket
 import subprocess
 from contextlib import suppress
 
-from tests.kubernetes.control_plane import wait_until
+from tests.project.kubernetes.control_plane import wait_until
 
 PORT = 8333
 

@@ -18,9 +18,9 @@ import ssl
 import threading
 import time
 
-from tests.kubernetes.containers import Container
-from tests.kubernetes.control_plane import say
-from tests.kubernetes.sandbox import Sandbox
+from tests.project.kubernetes.containers import Container
+from tests.project.kubernetes.control_plane import say
+from tests.project.kubernetes.sandbox import Sandbox
 
 SECRET_SYNC_S = 60  # the kubelet's default
 TICK_S = 0.2

@@ -6,8 +6,8 @@ import base64
 import tempfile
 from pathlib import Path
 
-from tests.kubernetes.containers import expand
-from tests.kubernetes.images import run
+from tests.project.kubernetes.containers import expand
+from tests.project.kubernetes.images import run
 
 
 class Sandbox:

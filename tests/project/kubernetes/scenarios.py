@@ -17,11 +17,11 @@ import pytest
 import redis
 import trustme
 
-from tests.kubernetes import images
-from tests.kubernetes.control_plane import wait_until
-from tests.kubernetes.fixtures import RELEASES
-from tests.kubernetes.network import IPV6
-from tests.kubernetes.steps import (
+from tests.project.kubernetes import images
+from tests.project.kubernetes.control_plane import wait_until
+from tests.project.kubernetes.fixtures import RELEASES
+from tests.project.kubernetes.network import IPV6
+from tests.project.kubernetes.steps import (
     cli,
     images_of,
     manual_blocks,
@@ -29,7 +29,7 @@ from tests.kubernetes.steps import (
     replace,
     take_down,
 )
-from tests.kubernetes.users import Application, Release, sidecar_example
+from tests.project.kubernetes.users import Application, Release, sidecar_example
 from tests.support.program import ROOT
 
 

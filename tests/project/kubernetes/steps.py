@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.kubernetes.control_plane import wait_until
+from tests.project.kubernetes.control_plane import wait_until
 from tests.support.program import ROOT
 
 

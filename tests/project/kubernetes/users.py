@@ -8,8 +8,8 @@ from pathlib import Path
 
 import yaml
 
-from tests.kubernetes.control_plane import PATIENCE_S, say, wait_until
-from tests.kubernetes.machines import NEVER_DRAINED
+from tests.project.kubernetes.control_plane import PATIENCE_S, say, wait_until
+from tests.project.kubernetes.machines import NEVER_DRAINED
 from tests.support.program import ROOT
 
 

@@ -1,8 +1,8 @@
 """Breaks the store on purpose, and checks that the tests notice: ``make mutants``.
 
-    python -m tests.mutants --only vote-not-saved --only truncated-always
+    python -m tests.project.mutants --only vote-not-saved --only truncated-always
 
-Each mutant of ``tests/mutants/table.py`` changes one place of the source in a copy of the tree.
+Each mutant of ``tests/project/mutants/table.py`` changes one place of the source in a copy of the tree.
 There the simulation runs until one history breaks an invariant, or a named test, or both. Each has
 to fail; before that, each has to pass on a copy without a change.
 
@@ -36,7 +36,7 @@ import psutil
 import pytest
 
 from tests.ci_list import CI_MARKERS
-from tests.mutants.table import MUTANTS, Mutant
+from tests.project.mutants.table import MUTANTS, Mutant
 from tests.support.program import ROOT, copy_program
 
 CI_SEEDS: Final = sorted({mutant.seed for mutant in MUTANTS if mutant.seed is not None})
@@ -143,7 +143,9 @@ class ForkRunner:
 def run_simulation(programs: ForkRunner, tree: Path, seed: int) -> Verdict:
     """Run the one history that is known to show the mutant, then others, to name a new one."""
     for first, count in ((seed, 1), (0, HISTORIES_MAX)):
-        done = programs.run(tree, "tests.simulation", f"--seed={first}", f"--count={count}")
+        done = programs.run(
+            tree, "tests.simulated.consensus", f"--seed={first}", f"--count={count}"
+        )
         violation = re.search(r"^seed=(\d+) .*?: (.*)", done.output, re.MULTILINE)
         if violation is not None:
             by = f"seed={violation[1]}: {violation[2]}"
@@ -192,7 +194,7 @@ def failure_without_a_mutant(mutants: Sequence[Mutant], tree: Path, programs: Fo
     if tests and not (verdict := run_tests(programs, tree, *tests)).by.startswith("passed"):
         return verdict.by
     for seed in sorted({mutant.seed for mutant in mutants if mutant.seed is not None}):
-        done = programs.run(tree, "tests.simulation", f"--seed={seed}", "--count=1")
+        done = programs.run(tree, "tests.simulated.consensus", f"--seed={seed}", "--count=1")
         if done.status:
             return done.output
     return ""
@@ -200,7 +202,7 @@ def failure_without_a_mutant(mutants: Sequence[Mutant], tree: Path, programs: Fo
 
 def main(argv: Sequence[str]) -> int:
     """Judge all mutants, or those that are named; the exit status is 1 if one survives."""
-    parser = argparse.ArgumentParser(prog="python -m tests.mutants")
+    parser = argparse.ArgumentParser(prog="python -m tests.project.mutants")
     parser.add_argument("--only", action="append", help="a mutant by its name; may be repeated")
     parser.add_argument("--jobs", type=int, default=2, help="mutants at a time")
     options = parser.parse_args(argv)

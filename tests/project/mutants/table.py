@@ -1,7 +1,7 @@
 """The mutants: mistakes that somebody made once, or could make, each as a change of one place.
 
-``tests/mutants/runner.py`` says how they are judged. A change of the source that moves a mutant's
-place has to change its row here too; ``tests/mutants/test_table.py`` names the rows that no
+``tests/project/mutants/runner.py`` says how they are judged. A change of the source that moves a mutant's
+place has to change its row here too; ``tests/project/mutants/test_table.py`` names the rows that no
 longer fit.
 """
 
@@ -1937,7 +1937,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-life-not-forgotten",
         "a process knows the marks of the one before it, which had other writes",
-        "tests/simulation/request_tracker.py",
+        "tests/simulated/consensus/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
         seed=50,
@@ -2221,7 +2221,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-vote-not-saved",
         "the simulated disk forgets the vote",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         "        server.disk.write(ready.hard_state, ready.entries, ready.log_base)\n",
         "        state = ready.hard_state and ready.hard_state._replace(voted_for=None)\n"
         "        server.disk.write(state, ready.entries, ready.log_base)\n",
@@ -2230,7 +2230,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-sent-before-synced",
         "a simulated server sends its answers before its disk has what they promise",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         "        server.disk.write(ready.hard_state, ready.entries, ready.log_base)\n"
         "        server.unsynced = None\n"
         "        for message in ready.messages:\n"
@@ -2244,7 +2244,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-entry-not-written",
         "a simulated server writes only the first of several entries",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         "        server.disk.write(ready.hard_state, ready.entries, ready.log_base)\n",
         "        server.disk.write(ready.hard_state, ready.entries[:1], ready.log_base)\n",
         seed=0,
@@ -2252,7 +2252,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-half-of-an-entry-saved",
         "a simulated server saves its state halfway through an entry",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         "        if server.begun:  # no state is saved halfway through an entry\n",
         "        if server.begun and not server.results:\n",
         seed=7,
@@ -2260,7 +2260,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-log-cut-too-early",
         "a simulated server cuts its log behind what was applied, not behind what was saved",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         "            membership_index, members = server.core.membership_at(index)\n",
         "            server.disk.drop_before(min(index, server.core.log.stable_index) + 1)\n"
         "            membership_index, members = server.core.membership_at(index)\n",
@@ -2269,7 +2269,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-state-acknowledged-too-early",
         "a simulated server acknowledges a state that it has received, but not installed",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         '            server.installing = "a state received"\n',
         '            server.installing = "a state received"\n'
         "            server.core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.INSTALLED)\n",
@@ -2278,7 +2278,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-state-acknowledged-for-another",
         "a simulated server installs one state, and acknowledges another leader's",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         "            if server.last_chunk.snapshot_id == chunk.snapshot_id:\n",
         "            server.last_chunk = chunk\n            if chunk:\n",
         seed=0,
@@ -2286,7 +2286,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-log-emptied-too-early",
         "a simulated server empties its log before the received state is in place",
-        "tests/simulation/cluster.py",
+        "tests/simulated/consensus/cluster.py",
         '            server.installing = "a state received"\n',
         '            server.installing = "a state received"\n'
         "            server.core.restore(result.snapshot)\n"

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.runner import ForkRunner, Verdict, apply, copy_tree, judge
-from tests.mutants.table import MUTANTS, Mutant
+from tests.project.mutants.runner import ForkRunner, Verdict, apply, copy_tree, judge
+from tests.project.mutants.table import MUTANTS, Mutant
 from tests.support.sampling import selected_values
 
 pytestmark = pytest.mark.proof

@@ -7,9 +7,9 @@ import re
 
 import pytest
 
-from tests.mutants.runner import CI_SEEDS
-from tests.mutants.table import MUTANTS
-from tests.simulation.simulator import run
+from tests.project.mutants.runner import CI_SEEDS
+from tests.project.mutants.table import MUTANTS
+from tests.simulated.consensus.simulator import run
 from tests.support.program import ROOT
 
 

@@ -1,7 +1,7 @@
 """The order of steps, in the driver and where it moves states.
 
 Most of these were found missing by a mutant that no other test noticed (see
-``tests/mutants/table.py``).
+``tests/project/mutants/table.py``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Writes and reads through any node, whoever leads: the parts of ``raft/`` together.
 
-``tests/simulation`` tries what can happen to messages, ``tests/kvstore/cluster/test_any_node.py`` real servers.
+``tests/simulated/consensus`` tries what can happen to messages, ``tests/cluster/test_any_node.py`` real servers.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""``python -m tests.simulation``."""
+"""``python -m tests.simulated.consensus``."""
 
 from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
 
 # isort: split
 import sys
 
-from tests.simulation.simulator import main
+from tests.simulated.consensus.simulator import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -1,6 +1,6 @@
 """Runs many long histories on all processors: ``make sim``.
 
-    python -m tests.simulation.batch --seeds 1000 --steps 20000
+    python -m tests.simulated.consensus.batch --seeds 1000 --steps 20000
 
 It goes on after a failure. In the end it prints how often each kind of thing has happened, which
 lines and branches of Raft's core no history has taken, and the command that replays each failure.
@@ -77,8 +77,8 @@ def _run(task: tuple[Sequence[int], int, str]) -> tuple[int, Counter[str], list[
     measured = _data(directory, suffix=f"{seeds[0]}") if directory else None
     if measured:
         measured.start()
-    from tests.simulation.invariants import InvalidRunError, ViolationError
-    from tests.simulation.simulator import run
+    from tests.simulated.consensus.invariants import InvalidRunError, ViolationError
+    from tests.simulated.consensus.simulator import run
 
     counts: Counter[str] = Counter()
     failures = []
@@ -108,7 +108,7 @@ def _results(
 
 def _parsed() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.simulation.batch", description="Many simulated histories."
+        prog="python -m tests.simulated.consensus.batch", description="Many simulated histories."
     )
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=1000)

@@ -8,8 +8,8 @@ What must be true of each session:
 Sessions expire and are evicted far sooner than in a node. Each server has its own budget for kept
 replies, as if their sizes differed, and its state hash must not show that.
 
-The servers' part follows ``kvstore/execution/resume.py``. Used by ``tests/simulation/history.py``;
-``tests/simulation/cluster.py`` tells what the log has.
+The servers' part follows ``kvstore/execution/resume.py``. Used by ``tests/simulated/consensus/history.py``;
+``tests/simulated/consensus/cluster.py`` tells what the log has.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from raft.core.errors import RaftError
 from raft.requests.pending import PendingRequest
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
-    from tests.simulation.invariants import LogPosition
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.invariants import LogPosition
 
 CLIENTS = 4
 COMMANDS_MAX = 4  # in a batch

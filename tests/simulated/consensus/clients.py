@@ -14,7 +14,7 @@ What must be true of all that clients saw:
 - A value that was once seen gone never comes back.
 - In the end each client has its answers, whichever server it asked first.
 
-``tests/simulation/service.py`` answers them. Used by ``tests/simulation/cluster.py``.
+``tests/simulated/consensus/service.py`` answers them. Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from kvstore.errors import (
 from kvstore.protocol.replies import NULL_ARRAY, DeduplicatedReply, Reply
 from kvstore.state.entry_payload import decode_payload
 from raft.core.membership import MemberId
-from tests.simulation.clocks import STARTED_MS
-from tests.simulation.invariants import ViolationError
-from tests.simulation.service import Request
-from tests.simulation.versions import NEXT
-from tests.simulation.world import TICK_MS
+from tests.simulated.consensus.clocks import STARTED_MS
+from tests.simulated.consensus.invariants import ViolationError
+from tests.simulated.consensus.service import Request
+from tests.simulated.consensus.versions import NEXT
+from tests.simulated.consensus.world import TICK_MS
 from tests.support.linearizability import (
     Kind,
     Operation,
@@ -50,8 +50,8 @@ from tests.support.linearizability import (
 from tests.support.stored_rows import StoredRows
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster
-    from tests.simulation.invariants import LogPosition
+    from tests.simulated.consensus.cluster import SimCluster
+    from tests.simulated.consensus.invariants import LogPosition
 
 # The kinds of work for clients, by name. They always use registers too.
 WORKLOADS = ("collection", "counter", "expiring", "fork", "other", "session")

@@ -9,7 +9,7 @@ Compared with the true time, cluster time never gets ahead, and a new leader los
 than the last report took to arrive. So a key with ten seconds to live is there for ten seconds, and
 gone soon after.
 
-The clock under test is the node's own, ``raft/apply/cluster_clock.py``. Used by ``tests/simulation/cluster.py``.
+The clock under test is the node's own, ``raft/apply/cluster_clock.py``. Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Final
 from raft.apply.cluster_clock import STEP_MS, ClusterClock
 from raft.core.consensus import RaftCore
 from raft.core.messages import ClockReport
-from tests.simulation.world import TICK_MS, World
+from tests.simulated.consensus.world import TICK_MS, World
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 STARTED_MS: Final = 1_700_000_000_000  # Unix time when a history begins
 HOUR_MS: Final = 3_600_000

@@ -4,13 +4,13 @@
 one thread: whatever takes time there is an event here, which comes later and may be too late.
 
 Rule 1: after every step of every server the invariants are checked
-(``tests/simulation/invariants.py``).
+(``tests/simulated/consensus/invariants.py``).
 Rule 2: a crash loses what the disk has not synced, keeps it, or keeps a part of it, at random.
 Rule 3: a server meets entries and states that its program does not understand only after a
 downgrade, and never leads with such a state.
 Rule 4: in every fourth history one server is a witness. Its store stays empty.
 
-``tests/simulation/history.py`` says what happens to the cluster. The parts of the world around it:
+``tests/simulated/consensus/history.py`` says what happens to the cluster. The parts of the world around it:
 
     world.py        time and randomness
     network.py      links that are cut
@@ -67,25 +67,25 @@ from raft.core.messages import (
 from raft.core.ready import RaftConfig, Ready, Role
 from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
-from tests.simulation.batch_clients import BatchClients
-from tests.simulation.clients import Clients
-from tests.simulation.clocks import Clocks, SimClock, WallClock
-from tests.simulation.faults import Faults
-from tests.simulation.hash_check import HashChecks
-from tests.simulation.health import DETECTOR_TICK_MS, Health, has_pings
-from tests.simulation.invariants import Invariants, ObservedServer
-from tests.simulation.ledger import Ledger
-from tests.simulation.members import Members
-from tests.simulation.network import Network
-from tests.simulation.pipelines import Pipelines
-from tests.simulation.replication import Replication
-from tests.simulation.request_tracker import NODE_TICKS, SimRequestTracker
-from tests.simulation.service import PendingRequests, Service
-from tests.simulation.torn_writes import is_torn
-from tests.simulation.traces import describe
-from tests.simulation.transfers import Receiving, Sending
-from tests.simulation.versions import NEXT, program_of
-from tests.simulation.world import CALM, World
+from tests.simulated.consensus.batch_clients import BatchClients
+from tests.simulated.consensus.clients import Clients
+from tests.simulated.consensus.clocks import Clocks, SimClock, WallClock
+from tests.simulated.consensus.faults import Faults
+from tests.simulated.consensus.hash_check import HashChecks
+from tests.simulated.consensus.health import DETECTOR_TICK_MS, Health, has_pings
+from tests.simulated.consensus.invariants import Invariants, ObservedServer
+from tests.simulated.consensus.ledger import Ledger
+from tests.simulated.consensus.members import Members
+from tests.simulated.consensus.network import Network
+from tests.simulated.consensus.pipelines import Pipelines
+from tests.simulated.consensus.replication import Replication
+from tests.simulated.consensus.request_tracker import NODE_TICKS, SimRequestTracker
+from tests.simulated.consensus.service import PendingRequests, Service
+from tests.simulated.consensus.torn_writes import is_torn
+from tests.simulated.consensus.traces import describe
+from tests.simulated.consensus.transfers import Receiving, Sending
+from tests.simulated.consensus.versions import NEXT, program_of
+from tests.simulated.consensus.world import CALM, World
 from tests.support.stored_rows import StoredRows, rows_of
 
 # The trace has what it would warn of.

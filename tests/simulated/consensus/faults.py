@@ -3,7 +3,7 @@
 Rule: each seed leaves out some kinds of faults, and has others more often. A fault that is always
 there hides what another one would show (Groce and others, "Swarm testing", 2012).
 
-Used by ``tests/simulation/cluster.py``.
+Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from raft.core.errors import RaftError
 from raft.core.membership import MemberId
-from tests.simulation.world import CALM
+from tests.simulated.consensus.world import CALM
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 
 class Faults:

@@ -6,7 +6,7 @@ another hash.
 Rule 2: as long as a majority does not differ, no server is stopped without a cause, whatever
 messages are lost, late or repeated, and whoever restarts.
 
-Used by ``tests/simulation/cluster.py``.
+Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raft.core.messages import HashReport
 from raft.core.ready import Role
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 # How long it takes until somebody restarts a server that has stopped serving.
 RESTART_TICKS = 40

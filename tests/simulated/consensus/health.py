@@ -5,7 +5,7 @@ too, or no history would last long enough to reach its rules.
 Rule 2: pings are lost and late like all messages, but they are no steps. They would use up a storm.
 Rule 3: a program from before protocol 8 has no detector.
 
-Used by ``tests/simulation/cluster.py``. ``tests/raft/core/test_early_failover.py`` has the real times.
+Used by ``tests/simulated/consensus/cluster.py``. ``tests/raft/core/test_early_failover.py`` has the real times.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from raft.core import failure_detector, leadership, replication_policy, transfer
 from raft.core.failure_detector import LocalHealth
 from raft.core.messages import Ping
 from raft.core.version import PINGS_PROTOCOL
-from tests.simulation.request_tracker import NODE_TICKS
+from tests.simulated.consensus.request_tracker import NODE_TICKS
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 DETECTOR_TICK_MS = 200  # what a tick is on the detector's clock
 # The core's log events, and the names under which they are counted.

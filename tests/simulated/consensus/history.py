@@ -1,6 +1,6 @@
 """One simulated history: fault phases (storms), pauses (lulls), and final checks (the calm).
 
-1. Storms. Faults are injected at the rates that the seed sets (``tests/simulation/faults.py``).
+1. Storms. Faults are injected at the rates that the seed sets (``tests/simulated/consensus/faults.py``).
 2. Lulls between them. The faults end for a majority of the servers, and this majority must soon
    have a leader and answer clients, whatever has become of the others. After some lulls all
    servers are lost, and one machine bootstraps a new cluster, from a backup or from nothing.
@@ -12,7 +12,7 @@
 
 Rule: nothing here waits without a limit. "Soon" is a number of election timeouts.
 
-``tests/simulation/cluster.py`` plays the servers; ``tests/simulation/simulator.py`` runs histories.
+``tests/simulated/consensus/cluster.py`` plays the servers; ``tests/simulated/consensus/simulator.py`` runs histories.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from raft.core.ready import Role
 from raft.driver.bootstrap import bootstrap_cluster
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.raft_servers import SimDisk, member
-from tests.simulation.clocks import HOUR_MS
-from tests.simulation.cluster import SimCluster, SimServer
-from tests.simulation.invariants import Invariants
-from tests.simulation.ledger import Ledger
-from tests.simulation.transfers import size_bytes_of
-from tests.simulation.world import CALM
+from tests.simulated.consensus.clocks import HOUR_MS
+from tests.simulated.consensus.cluster import SimCluster, SimServer
+from tests.simulated.consensus.invariants import Invariants
+from tests.simulated.consensus.ledger import Ledger
+from tests.simulated.consensus.transfers import size_bytes_of
+from tests.simulated.consensus.world import CALM
 from tests.support.stored_rows import rows_of
 
 STEPS = 8000

@@ -22,7 +22,7 @@ Beside that:
 - Each write that changes something has the next revision. It is the same on all servers, it is the
   version of the keys that were written, and it never comes again, even in a restored cluster.
 
-Called by ``tests/simulation/cluster.py``; ``tests/simulation/clients.py`` checks what clients see.
+Called by ``tests/simulated/consensus/cluster.py``; ``tests/simulated/consensus/clients.py`` checks what clients see.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ from raft.core.messages import (
 )
 from raft.core.ready import Role
 from tests.raft.support.raft_servers import SimDisk, SimState
-from tests.simulation.traces import describe_entry
+from tests.simulated.consensus.traces import describe_entry
 from tests.support.stored_rows import rows_of
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster
+    from tests.simulated.consensus.cluster import SimCluster
 
 # Of a command in the log: the index of its entry, and its number there from 0 on.
 LogPosition = tuple[int, int]

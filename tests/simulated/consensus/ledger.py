@@ -3,7 +3,7 @@
 Clients are checked against it: an answer must name a command that the log has, what was refused
 must not be in the log, and a key must expire when its time is over, not before or long after.
 
-Used by ``tests/simulation/clients.py`` and ``tests/simulation/service.py``.
+Used by ``tests/simulated/consensus/clients.py`` and ``tests/simulated/consensus/service.py``.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from kvstore.protocol.replies import DeduplicatedReply, Reply
 from kvstore.state.entry_payload import decode_payload, with_timestamp
 from raft.core.entries import Entry
 from raft.core.ready import Role
-from tests.simulation.world import TICK_MS
+from tests.simulated.consensus.world import TICK_MS
 from tests.support.stored_rows import StoredRows
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
-    from tests.simulation.invariants import LogPosition
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.invariants import LogPosition
 
 Argv = Sequence[bytes]
 

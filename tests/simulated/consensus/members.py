@@ -3,7 +3,7 @@
 Rule: a disk is lost only while the other servers can go on without it. Everything else may happen
 at any time, and the cluster refuses what would harm it.
 
-Used by ``tests/simulation/cluster.py``.
+Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from raft.core.entries import EntryKind
 from raft.core.errors import RaftError
 from raft.core.membership import VOTERS_MAX, Member, MemberId, Membership
 from tests.raft.support.raft_servers import SimDisk, member, put_member, remove_member
-from tests.simulation.world import CALM
+from tests.simulated.consensus.world import CALM
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 ASK_AGAIN_TICKS = 7
 

@@ -4,7 +4,7 @@ Rule 1: a shape only adds cuts, and ``heal`` removes all. Shapes may overlap, as
 Rule 2: every cut ends by itself. Otherwise a few of them would stop the cluster, and with it the
 test.
 
-Used by ``tests/simulation/faults.py`` and ``tests/simulation/cluster.py``.
+Used by ``tests/simulated/consensus/faults.py`` and ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raft.core.membership import MemberId
-from tests.simulation.world import CALM, World
+from tests.simulated.consensus.world import CALM, World
 
 Link = tuple[MemberId, MemberId]  # sender, receiver
 SLOW_TICKS = 1.5  # added to each message from or to a slow server

@@ -7,7 +7,7 @@ What must be true of each connection:
 
 Each write carries its number on its connection, so the numbers in the log may only grow.
 
-Used by ``tests/simulation/cluster.py``; ``tests/simulation/ledger.py`` tells what the log has.
+Used by ``tests/simulated/consensus/cluster.py``; ``tests/simulated/consensus/ledger.py`` tells what the log has.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raft.core.errors import OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 BATCH_MAX = 3  # writes at a time
 LONG_DIGITS = 40, 120  # of a long write's number, with zeros before it

@@ -6,7 +6,7 @@ Rule 2: waiters come and go on every server, and subscribe it to commits.
 Rule 3: no commit that a follower waits for is held back from it.
 Rule 4: the policy's timers are no steps. They would use up a storm.
 
-Used by ``tests/simulation/cluster.py``. ``tests/raft/core/test_replication_policy.py`` has the real times.
+Used by ``tests/simulated/consensus/cluster.py``. ``tests/raft/core/test_replication_policy.py`` has the real times.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from raft.core.membership import MemberId
 from raft.core.messages import AppendEntries
 from raft.core.ready import DiskReadNeeded, Role, SnapshotDue
 from raft.core.version import SUBSCRIPTIONS_PROTOCOL
-from tests.simulation.health import has_pings
+from tests.simulated.consensus.health import has_pings
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 WAIT_TICKS = 10  # how long a waiter stays, on average
 

@@ -6,8 +6,8 @@ ask any server. It hands the writes to the leader, and answers from its own stat
 Rule: proposals, questions and their answers travel like all messages here. They are lost, late and
 doubled, and overtake each other. One of a connection that has ended may still come.
 
-Used by ``tests/simulation/cluster.py``, ``tests/simulation/service.py`` and
-``tests/simulation/pipelines.py``.
+Used by ``tests/simulated/consensus/cluster.py``, ``tests/simulated/consensus/service.py`` and
+``tests/simulated/consensus/pipelines.py``.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raft.requests.tracker import RequestTracker
 from raft.util.clock import Clock
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
 
 # A tick of the simulation is as long as ten of a node.
 NODE_TICKS = 10

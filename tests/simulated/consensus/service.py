@@ -5,7 +5,7 @@ Rule 2: a server serves only while it leads, its lease is in order, and it knows
 Rule 3: the writes that arrive within a moment are proposed together, as few entries.
 
 ``kvstore/connections/connection.py`` and ``raft/node.py`` play this part in a real node.
-Used by ``tests/simulation/cluster.py``.
+Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from raft.requests.pending import PendingRequest
 from tests.support.states import read_one
 
 if TYPE_CHECKING:
-    from tests.simulation.clients import Client
-    from tests.simulation.cluster import SimCluster, SimServer
-    from tests.simulation.invariants import LogPosition
+    from tests.simulated.consensus.clients import Client
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
+    from tests.simulated.consensus.invariants import LogPosition
 
 
 @dataclass(slots=True, eq=False)

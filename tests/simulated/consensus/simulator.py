@@ -1,11 +1,11 @@
 """Runs simulated histories: one that is printed, or many that are only checked.
 
-    python -m tests.simulation --seed 7                  prints the history of seed 7
-    python -m tests.simulation --seed 7 --steps 20000    a longer one
-    python -m tests.simulation --seed 0 --count 100      runs a hundred, and prints sums
+    python -m tests.simulated.consensus --seed 7                  prints the history of seed 7
+    python -m tests.simulated.consensus --seed 7 --steps 20000    a longer one
+    python -m tests.simulated.consensus --seed 0 --count 100      runs a hundred, and prints sums
 
-``tests/simulation/history.py`` says what a history is made of; ``tests/simulation/invariants.py``
-and ``tests/simulation/clients.py`` say what is checked. ``--help`` explains the printed lines.
+``tests/simulated/consensus/history.py`` says what a history is made of; ``tests/simulated/consensus/invariants.py``
+and ``tests/simulated/consensus/clients.py`` say what is checked. ``--help`` explains the printed lines.
 The exit status is 1 if a history fails, and 2 if clients had too few replies to prove anything.
 
 The times of the failure detector and the replication policy are scaled here. ``tests/raft/support/timed_cluster.py`` tests the defaults.
@@ -20,9 +20,9 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from raft.core import chunks
-from tests.simulation.health import short_times
-from tests.simulation.history import STEPS, History
-from tests.simulation.invariants import InvalidRunError, ViolationError
+from tests.simulated.consensus.health import short_times
+from tests.simulated.consensus.history import STEPS, History
+from tests.simulated.consensus.invariants import InvalidRunError, ViolationError
 from tests.support.states import small_blocks
 
 # One client's answer in this many steps is the least that a history must have; usual are five.
@@ -69,7 +69,7 @@ def run(
     replays the history, and InvalidRunError if clients had too few answers to prove anything.
     """
     history = History(seed, trace)
-    replay = f"replay: python -m tests.simulation --seed {seed} --steps {steps}"
+    replay = f"replay: python -m tests.simulated.consensus --seed {seed} --steps {steps}"
     try:
         with (
             small_blocks(),
@@ -94,7 +94,7 @@ def _print(line: str) -> None:
 
 def _parsed() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.simulation",
+        prog="python -m tests.simulated.consensus",
         description="A cluster in a simulated world.",
         epilog=LEGEND,
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -1,7 +1,7 @@
 """The simulated cluster over many seeds: no invariant breaks, and everything happens that should.
 
 A failure names its seed, and the command that prints its history. That the simulation would notice
-a mistake is shown by the mutants of ``tests/mutants/table.py``.
+a mistake is shown by the mutants of ``tests/project/mutants/table.py``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from multiprocessing.pool import AsyncResult, Pool
 
 import pytest
 
-from tests.simulation.simulator import run
+from tests.simulated.consensus.simulator import run
 from tests.support.program import ROOT
 from tests.support.sampling import sample
 
@@ -227,7 +227,7 @@ def test_simulation_of_many_seeds_brings_about_whatever_can_happen(histories: Hi
 @pytest.mark.parametrize("seed", sample([5, 161], every=2, offset=1))
 def test_simulation_of_one_seed_gives_one_history(seed: int) -> None:
     """A failure can be replayed in another process: nothing depends on the order of a set."""
-    command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed)]
+    command = [sys.executable, "-m", "tests.simulated.consensus", "--seed", str(seed)]
     histories = {
         subprocess.check_output(command, cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": hash_seed})
         for hash_seed in ("1", "4")

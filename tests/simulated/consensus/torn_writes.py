@@ -4,7 +4,7 @@ The bytes are those that ``raft/storage/wal.py`` would write. They are torn at r
 log's own reader reads them, as it does after a real crash. So nothing here knows what a record
 looks like.
 
-Used by ``tests/simulation/cluster.py``. ``tests/crash_points/power_loss.py`` does the same to real
+Used by ``tests/simulated/consensus/cluster.py``. ``tests/cluster/crash_points/power_loss.py`` does the same to real
 nodes.
 """
 

@@ -8,7 +8,7 @@ as the present source.
 Rule 2: the next program has one more command. The older ones are the present program with a lower
 level.
 
-Used by ``tests/simulation/cluster.py`` and ``tests/simulation/clients.py``.
+Used by ``tests/simulated/consensus/cluster.py`` and ``tests/simulated/consensus/clients.py``.
 """
 
 from __future__ import annotations

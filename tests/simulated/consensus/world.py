@@ -5,7 +5,7 @@ byte.
 Rule 2: time is a number of ticks. Everything that will happen waits in one queue, ordered by time.
 Each event that is taken from it is one step.
 
-The cluster in this world is ``tests/simulation/cluster.py``.
+The cluster in this world is ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations

@@ -19,10 +19,10 @@ from kvstore.feeds.psync import replica_server
 from raft.core import leadership
 from raft.core.entries import Entry, EntryKind
 from raft.requests import commit_subscription
-from tests.support.prompt_node import blocked
-from tests.whole_system.cluster import HTTP_PORT, Cluster, Node, eventually
-from tests.whole_system.kernel import processes, threads
-from tests.whole_system.kernel.network import network
+from tests.simulated.whole_system.cluster import HTTP_PORT, Cluster, Node, eventually
+from tests.simulated.whole_system.kernel import processes, threads
+from tests.simulated.whole_system.kernel.network import network
+from tests.support.in_process.prompt_node import blocked
 
 PLACES: Final = ("primary", "secondary", "spare", "learner")
 # Half of the product's shortest timer. An instant sync still takes a microsecond.

@@ -13,10 +13,10 @@ from itertools import count
 from typing import Any, ClassVar, Final
 
 from kvstore.errors import KVError
-from tests.support.cluster import ANSWER_S
-from tests.support.local_cluster import Client
-from tests.waits.idle_cluster import Cost, IdleCluster
-from tests.whole_system.cluster import HTTP_PORT, Node
+from tests.simulated.timer_waits.idle_cluster import Cost, IdleCluster
+from tests.simulated.whole_system.cluster import HTTP_PORT, Node
+from tests.support.in_process.local_cluster import Client
+from tests.support.processes.cluster import ANSWER_S
 
 NO_COMMIT: Final = Cost(entries=0, commits=0)
 ONE_COMMIT: Final = Cost(entries=1, commits=1)

@@ -16,8 +16,8 @@ from raft.core.consensus import RaftCore
 from raft.driver.cron import Cron
 from raft.transport.event_loop import EventLoop
 from tests.raft.support.clock import SteppedClock
-from tests.whole_system.cluster import Cluster, eventually
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, eventually
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -4,7 +4,7 @@ Each row of ``rows.py`` runs at each kind of node, in a simulation where only ti
 ``idle_cluster.py``. A new row is a class in ``rows.py``. ``make proofs`` runs each row at each place and
 at each moment, and this runs all cells:
 
-    python -m pytest -n 0 -m "" tests/waits
+    python -m pytest -n 0 -m "" tests/simulated/timer_waits
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from tests.simulated.timer_waits.idle_cluster import PLACES, Cost, IdleCluster, instantly
+from tests.simulated.timer_waits.rows import REQUESTS, TWO_COMMITS, WAKE_UPS, BlockedPop, Row
+from tests.simulated.whole_system.simulated import Simulator, simulator  # noqa: F401
 from tests.support.sampling import all_pairs, selected_values
 from tests.support.simulated_cells import failure_of, report
-from tests.waits.idle_cluster import PLACES, Cost, IdleCluster, instantly
-from tests.waits.rows import REQUESTS, TWO_COMMITS, WAKE_UPS, BlockedPop, Row
-from tests.whole_system.simulated import Simulator, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

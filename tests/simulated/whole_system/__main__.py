@@ -1,4 +1,4 @@
-"""``python -m tests.whole_system``: installs the simulated kernel, and then runs seeds on it."""
+"""``python -m tests.simulated.whole_system``: installs the simulated kernel, and then runs seeds on it."""
 
 import importlib
 import sys
@@ -8,11 +8,11 @@ if sys.platform != "linux" or not all(map(find_spec, ("greenlet", "lupa", "redis
     print("The simulator needs Linux, and: pip install -r requirements-dev.txt", file=sys.stderr)
     sys.exit(2)
 
-from tests.whole_system import runs
-from tests.whole_system.kernel import install, instrumentation, releases
-from tests.whole_system.options import MUTANTS_BY_NAME, parse_options
+from tests.simulated.whole_system import runs
+from tests.simulated.whole_system.kernel import install, instrumentation, releases
+from tests.simulated.whole_system.options import MUTANTS_BY_NAME, parse_options
 
-SEEDS_MODULE = "tests.whole_system.seeds"
+SEEDS_MODULE = "tests.simulated.whole_system.seeds"
 
 options = parse_options()
 runs.restart_with_fixed_hashes()

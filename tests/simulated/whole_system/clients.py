@@ -17,16 +17,16 @@ import kvstore.redis
 from kvstore import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.redis.errors import NoNodeError, OutcomeUnknownError, ReplyLostError
-from tests.whole_system.cluster import PROXY_ADDRESS, Node
-from tests.whole_system.connections import Address, Connection
-from tests.whole_system.history import history
-from tests.whole_system.kernel.scheduler import Machine
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Node
+from tests.simulated.whole_system.connections import Address, Connection
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.scheduler import Machine
+from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )
-from tests.whole_system.site import Site
-from tests.whole_system.trouble import Excuse
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.trouble import Excuse
 
 
 class Route(StrEnum):

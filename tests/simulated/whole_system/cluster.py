@@ -17,14 +17,14 @@ import cluster_manager
 from kvstore.client import login
 from kvstore.manager import node_client
 from kvstore.proxy import command_line as proxy_command_line
-from tests.whole_system.connections import NO_LOGIN, Address, Connection, Error, Login
-from tests.whole_system.history import history
-from tests.whole_system.kernel.disks import Disk
-from tests.whole_system.kernel.network import LOOPBACK, network
-from tests.whole_system.kernel.processes import Program, own_program
-from tests.whole_system.kernel.releases import name_in_release
-from tests.whole_system.kernel.scheduler import Machine
-from tests.whole_system.kernel.tcp import TcpSocket
+from tests.simulated.whole_system.connections import NO_LOGIN, Address, Connection, Error, Login
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.disks import Disk
+from tests.simulated.whole_system.kernel.network import LOOPBACK, network
+from tests.simulated.whole_system.kernel.processes import Program, own_program
+from tests.simulated.whole_system.kernel.releases import name_in_release
+from tests.simulated.whole_system.kernel.scheduler import Machine
+from tests.simulated.whole_system.kernel.tcp import TcpSocket
 
 PORT, HTTP_PORT, PROXY_PORT = 6379, 8080, 7379
 # Machines in the first network count as one host for the product, so they need no password.

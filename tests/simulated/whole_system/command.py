@@ -17,7 +17,7 @@ def run_simulator(arguments: str) -> subprocess.CompletedProcess[str]:
     """Its exit status and output. Skips the test on a system where the simulator can't run."""
     if sys.platform != "linux" or find_spec("greenlet") is None:
         pytest.skip("the simulator needs Linux and greenlet")
-    argv = [sys.executable, "-m", "tests.whole_system", *arguments.split()]
+    argv = [sys.executable, "-m", "tests.simulated.whole_system", *arguments.split()]
     done = subprocess.run(
         argv, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from tests.whole_system.cluster import LARGE_DISK_BYTES, Node, poll_until
-from tests.whole_system.connections import Error
-from tests.whole_system.faults.storage import FLOOD_PREFIX
-from tests.whole_system.history import history
-from tests.whole_system.setups import Setup
-from tests.whole_system.site import Site
+from tests.simulated.whole_system.cluster import LARGE_DISK_BYTES, Node, poll_until
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.faults.storage import FLOOD_PREFIX
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.site import Site
 
 EXIT_REMOVED = 79
 RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute

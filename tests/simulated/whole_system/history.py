@@ -10,9 +10,9 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
-from tests.whole_system.kernel.instrumentation import short_path
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.scheduler import BOOT_S, kernel
+from tests.simulated.whole_system.kernel.instrumentation import short_path
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.scheduler import BOOT_S, kernel
 
 SCREEN_LINES = 22
 LINE_CHARS = 150

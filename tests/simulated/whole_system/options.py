@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 import os
 
-from tests.mutants.table import MUTANTS
-from tests.whole_system.planted_bugs import PLANTED_BUGS
+from tests.project.mutants.table import MUTANTS
+from tests.simulated.whole_system.planted_bugs import PLANTED_BUGS
 
 MUTANTS_BY_NAME = {each.name: each for each in (*MUTANTS, *PLANTED_BUGS)}
 
-COMMAND = "python -m tests.whole_system"
+COMMAND = "python -m tests.simulated.whole_system"
 DESCRIPTION = """\
 Runs the whole program on a simulated kernel: nodes, proxies and clients, while faults strike. The
 seed picks the settings, the clients and the faults, and always gives the same run."""
@@ -72,7 +72,7 @@ def parse_options() -> argparse.Namespace:
     add(
         "--mutant",
         metavar="NAME",
-        help="plant this bug of tests/mutants/table.py or tests/whole_system/planted_bugs.py",
+        help="plant this bug of tests/project/mutants/table.py or tests/simulated/whole_system/planted_bugs.py",
     )
     add("-x", "--exit-first", action="store_true", help="stop at the first seed that fails")
     add("--no-shrink", action="store_true", help="print a failure as it was found")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants.table import Mutant
+from tests.project.mutants.table import Mutant
 
 PLANTED_BUGS = (
     Mutant(

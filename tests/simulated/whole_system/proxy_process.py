@@ -10,11 +10,11 @@ from typing import Self
 
 from kvstore.proxy import command_line
 from kvstore.settings.address import Address
-from tests.support.proxy import PATIENT, ProxyProcess
-from tests.whole_system.cluster import PROXY_PORT, eventually
-from tests.whole_system.connections import Connection
-from tests.whole_system.kernel.network import LOOPBACK
-from tests.whole_system.kernel.processes import Program, own_program
+from tests.simulated.whole_system.cluster import PROXY_PORT, eventually
+from tests.simulated.whole_system.connections import Connection
+from tests.simulated.whole_system.kernel.network import LOOPBACK
+from tests.simulated.whole_system.kernel.processes import Program, own_program
+from tests.support.processes.proxy import PATIENT, ProxyProcess
 
 _ports = count(PROXY_PORT)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Collection, Iterator
 
-from tests.whole_system.kernel.instrumentation import ROOT, list_functions
+from tests.simulated.whole_system.kernel.instrumentation import ROOT, list_functions
 
 PACKAGES = (
     *(

@@ -19,11 +19,11 @@ from itertools import islice
 from time import process_time as real_process_time
 from typing import NamedTuple, NoReturn
 
-from tests.whole_system.history import Failure, history
-from tests.whole_system.kernel import disks, install
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.kernel.scheduler import BOOT_S, DeadlockError, kernel
+from tests.simulated.whole_system.history import Failure, history
+from tests.simulated.whole_system.kernel import disks, install
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.kernel.scheduler import BOOT_S, DeadlockError, kernel
 
 SIMULATED_S_MAX = 3600.0
 REAL_S_MAX = 900  # for a loop that never gives up its core

@@ -17,10 +17,10 @@ from collections.abc import Collection
 from random import Random
 from typing import NamedTuple, Self
 
-from tests.whole_system.checks import client_deadlines, recovery, wakeups, watch_lists
-from tests.whole_system.checks.status import StatusMonitor
-from tests.whole_system.cures import FADING_PROBLEMS, Operator, list_standing_problems
-from tests.whole_system.faults import (  # noqa: F401
+from tests.simulated.whole_system.checks import client_deadlines, recovery, wakeups, watch_lists
+from tests.simulated.whole_system.checks.status import StatusMonitor
+from tests.simulated.whole_system.cures import FADING_PROBLEMS, Operator, list_standing_problems
+from tests.simulated.whole_system.faults import (  # noqa: F401
     harmless,
     links,
     operations,
@@ -29,27 +29,27 @@ from tests.whole_system.faults import (  # noqa: F401
     storage,
     workers,
 )
-from tests.whole_system.faults.base import FAULTS, Fault
-from tests.whole_system.faults.identities import UPGRADE
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.kernel import install, releases
-from tests.whole_system.kernel.scheduler import kernel
-from tests.whole_system.setups import Setup
-from tests.whole_system.site import Site
-from tests.whole_system.workloads.background import Crowd, Reports, Sessions
-from tests.whole_system.workloads.base import SILENCE_S_MAX, Workload
-from tests.whole_system.workloads.commands import KeyCommands, Questions
-from tests.whole_system.workloads.copies import Copies
-from tests.whole_system.workloads.counters import Counters, Transfers
-from tests.whole_system.workloads.handoffs import Handoffs
-from tests.whole_system.workloads.jobs import Jobs
-from tests.whole_system.workloads.locks import Locks
-from tests.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
-from tests.whole_system.workloads.orders import Orders
-from tests.whole_system.workloads.registers import Registers
-from tests.whole_system.workloads.subscribers import Replies, Subscribers
-from tests.whole_system.workloads.tenants import Tenants
+from tests.simulated.whole_system.faults.base import FAULTS, Fault
+from tests.simulated.whole_system.faults.identities import UPGRADE
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel import install, releases
+from tests.simulated.whole_system.kernel.scheduler import kernel
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.workloads.background import Crowd, Reports, Sessions
+from tests.simulated.whole_system.workloads.base import SILENCE_S_MAX, Workload
+from tests.simulated.whole_system.workloads.commands import KeyCommands, Questions
+from tests.simulated.whole_system.workloads.copies import Copies
+from tests.simulated.whole_system.workloads.counters import Counters, Transfers
+from tests.simulated.whole_system.workloads.handoffs import Handoffs
+from tests.simulated.whole_system.workloads.jobs import Jobs
+from tests.simulated.whole_system.workloads.locks import Locks
+from tests.simulated.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
+from tests.simulated.whole_system.workloads.orders import Orders
+from tests.simulated.whole_system.workloads.registers import Registers
+from tests.simulated.whole_system.workloads.subscribers import Replies, Subscribers
+from tests.simulated.whole_system.workloads.tenants import Tenants
 
 WORKLOADS = (
     *(Sessions, Registers, Orders, Jobs, Subscribers, Replies, Watchers, StreamReaders, Caches),

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tests.whole_system.history import history
-from tests.whole_system.kernel.disks import NamespaceError
-from tests.whole_system.options import COMMAND
-from tests.whole_system.reach import describe_reach
-from tests.whole_system.runs import Job, Result, run_jobs
-from tests.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of, play
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.disks import NamespaceError
+from tests.simulated.whole_system.options import COMMAND
+from tests.simulated.whole_system.reach import describe_reach
+from tests.simulated.whole_system.runs import Job, Result, run_jobs
+from tests.simulated.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of, play
 
 SHRINK_RUNS_MAX = 24
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Self
 
-from tests.whole_system.cluster import HTTP_PORT, LARGE_DISK_BYTES
+from tests.simulated.whole_system.cluster import HTTP_PORT, LARGE_DISK_BYTES
 
 MIB = 1 << 20
 MODEST_DISK_BYTES = 300 * MIB

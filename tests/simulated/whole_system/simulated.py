@@ -1,6 +1,6 @@
 """Runs a test of pytest on the simulated kernel, where no timer can race it.
 
-    from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+    from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
     @simulated
     def test_write_survives_a_kill():
@@ -29,7 +29,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 class Simulator:
@@ -133,9 +133,9 @@ def _call_with_fixtures(function: Callable, args: list, values: dict[str, object
 
 
 def _serve(module_name: str, results_fd: int) -> None:
-    from tests.whole_system import runs
-    from tests.whole_system.history import history
-    from tests.whole_system.kernel import disks, install
+    from tests.simulated.whole_system import runs
+    from tests.simulated.whole_system.history import history
+    from tests.simulated.whole_system.kernel import disks, install
 
     runs.restart_with_fixed_hashes()
     install.install(module_name)
@@ -155,6 +155,6 @@ def _serve(module_name: str, results_fd: int) -> None:
 
 
 if __name__ == "__main__":
-    from tests.whole_system.runs import run_and_exit
+    from tests.simulated.whole_system.runs import run_and_exit
 
     run_and_exit(lambda: _serve(sys.argv[1], int(sys.argv[2])))

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
-from tests.whole_system.cluster import (
+from tests.simulated.whole_system.cluster import (
     LOCAL_SUBNET,
     PORT,
     PROXY_ADDRESS,
@@ -22,16 +22,16 @@ from tests.whole_system.cluster import (
     add_machine,
     eventually,
 )
-from tests.whole_system.connections import Address, Connection
-from tests.whole_system.history import history
-from tests.whole_system.kernel.disks import MOUNT_ROOT
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.kernel.scheduler import Machine
-from tests.whole_system.limits import Harm, Limit
-from tests.whole_system.setups import FOUNDINGS, Setup
-from tests.whole_system.trouble import Excuse, Trouble, is_plain
-from tests.whole_system.users import USERS_BY_SOURCE
+from tests.simulated.whole_system.connections import Address, Connection
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.disks import MOUNT_ROOT
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.kernel.scheduler import Machine
+from tests.simulated.whole_system.limits import Harm, Limit
+from tests.simulated.whole_system.setups import FOUNDINGS, Setup
+from tests.simulated.whole_system.trouble import Excuse, Trouble, is_plain
+from tests.simulated.whole_system.users import USERS_BY_SOURCE
 
 APP_MACHINE_COUNT = 2
 PROXY_HTTP_PORT = 9090

@@ -36,23 +36,23 @@ from socket import IPPROTO_TCP, MSG_DONTWAIT, MSG_PEEK, SHUT_RD, SHUT_RDWR, SHUT
 import pytest
 
 from kvstore.system.keepalive import PROMPT_S, has_timed_out
-from tests.whole_system.simulated import ROOT, simulator  # noqa: F401
+from tests.simulated.whole_system.simulated import ROOT, simulator  # noqa: F401
 
 if sys.platform != "linux":
     pytest.skip("the simulator needs Linux", allow_module_level=True)
 pytest.importorskip("greenlet")
 
-from tests.whole_system.kernel import disks
-from tests.whole_system.kernel.descriptors import own_table
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.scheduler import Machine
-from tests.whole_system.kernel.sockets import SIOCOUTQNSD, Socket
-from tests.whole_system.kernel.tcp import TcpSocket
+from tests.simulated.whole_system.kernel import disks
+from tests.simulated.whole_system.kernel.descriptors import own_table
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.scheduler import Machine
+from tests.simulated.whole_system.kernel.sockets import SIOCOUTQNSD, Socket
+from tests.simulated.whole_system.kernel.tcp import TcpSocket
 
 pytestmark = pytest.mark.proof
 
 IS_SIMULATED = socket.socket is Socket
-CHILD = [sys.executable, "-m", "tests.whole_system.test_kernel"]
+CHILD = [sys.executable, "-m", "tests.simulated.whole_system.test_kernel"]
 HOST = "127.0.0.1"
 DEADLINE_S = 30.0
 SHORT_S = 0.02  # for timeouts that must expire

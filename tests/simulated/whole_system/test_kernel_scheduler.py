@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.whole_system.simulated import ROOT, simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.simulated import ROOT, simulated, simulator  # noqa: F401
 
 if sys.platform != "linux":
     pytest.skip("the simulator needs Linux", allow_module_level=True)
@@ -19,12 +19,12 @@ pytest.importorskip("greenlet")
 
 from raft.driver.driver import Driver
 from raft.transport.sockets import plain_host
-from tests.whole_system.history import history
-from tests.whole_system.kernel.instrumentation import PRODUCT
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.kernel.scheduler import CALL_S, kernel
-from tests.whole_system.kernel.threads import Lock
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.instrumentation import PRODUCT
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.kernel.scheduler import CALL_S, kernel
+from tests.simulated.whole_system.kernel.threads import Lock
 
 pytestmark = pytest.mark.proof
 

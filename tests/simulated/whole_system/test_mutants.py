@@ -6,12 +6,12 @@ import re
 
 import pytest
 
+from tests.simulated.whole_system.command import run_simulator
 from tests.support.sampling import sample
-from tests.whole_system.command import run_simulator
 
 pytestmark = pytest.mark.proof
 
-# For each mutant of tests/mutants/table.py: where the search begins, and the check that must fail.
+# For each mutant of tests/project/mutants/table.py: where the search begins, and the check that must fail.
 SEARCHES = {
     # Exactly once
     "resent-without-resume": ("--seed 17 --only orders,dropped-connections", "at most once"),

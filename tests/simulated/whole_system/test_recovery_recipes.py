@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.connections import NO_LOGIN, Error, Login, require
+from tests.simulated.whole_system.kernel.disks import MOUNT_ROOT
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.users import EVERYTHING, USERS_BY_SOURCE, Users, ask_who_am_i
 from tests.support.sampling import each_value
-from tests.whole_system.cluster import Cluster, Node, eventually
-from tests.whole_system.connections import NO_LOGIN, Error, Login, require
-from tests.whole_system.kernel.disks import MOUNT_ROOT
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
-from tests.whole_system.users import EVERYTHING, USERS_BY_SOURCE, Users, ask_who_am_i
 
 pytestmark = pytest.mark.proof
 

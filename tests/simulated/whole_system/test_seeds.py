@@ -6,13 +6,13 @@ import re
 
 import pytest
 
+from tests.simulated.whole_system.command import run_simulator
+from tests.simulated.whole_system.limits import Limit
+from tests.simulated.whole_system.planted_bugs import PLANTED_BUGS
+from tests.simulated.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of
+from tests.simulated.whole_system.workloads.tenants import Tenants
 from tests.support.pages import anchors
 from tests.support.program import ROOT
-from tests.whole_system.command import run_simulator
-from tests.whole_system.limits import Limit
-from tests.whole_system.planted_bugs import PLANTED_BUGS
-from tests.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of
-from tests.whole_system.workloads.tenants import Tenants
 
 pytestmark = pytest.mark.proof
 
@@ -158,7 +158,7 @@ def test_planted_bug_gives_a_shrunk_history_of_one_screen_and_the_command_that_r
     done = run_simulator("--count 8 --jobs 1 -x --only orders,kill --mutant resent-without-resume")
 
     report = done.stdout.rpartition("\n\n")[2].splitlines()
-    replay = run_simulator(report[-2].partition("tests.whole_system ")[2])
+    replay = run_simulator(report[-2].partition("tests.simulated.whole_system ")[2])
     assert done.returncode == replay.returncode == 1
     assert len(report) <= SCREEN_LINES
     assert re.fullmatch(r"parts: \d+ orders(, \d+ kill){1,2}", report[2])

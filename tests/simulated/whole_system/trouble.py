@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
 
-from tests.whole_system.history import history
-from tests.whole_system.limits import Harm, Limit
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import Harm, Limit
 
 if TYPE_CHECKING:
-    from tests.whole_system.clients import Client
-    from tests.whole_system.cluster import Node
+    from tests.simulated.whole_system.clients import Client
+    from tests.simulated.whole_system.cluster import Node
 
 Reach = Callable[["Client"], object]  # true for the clients that a fault reaches
 

@@ -5,8 +5,14 @@ from __future__ import annotations
 from itertools import count
 from random import Random
 
-from tests.whole_system.cluster import Cluster, Node
-from tests.whole_system.connections import NO_LOGIN, Connection, Error, Login, LoginRefusedError
+from tests.simulated.whole_system.cluster import Cluster, Node
+from tests.simulated.whole_system.connections import (
+    NO_LOGIN,
+    Connection,
+    Error,
+    Login,
+    LoginRefusedError,
+)
 
 EVERYTHING = "~* &* +@all"
 

@@ -35,7 +35,7 @@ from raft.node import RaftNode
 from raft.transport import links
 from raft.transport.listener import PeerHandler, PeerListener
 from tests.raft.support.ports import find_free_ports
-from tests.support.cluster import ANSWER_S, RespConnection, eventually
+from tests.support.processes.cluster import ANSWER_S, RespConnection, eventually
 
 T = TypeVar("T")
 

@@ -43,7 +43,7 @@ from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
 from raft.util.clock import REAL_CLOCK, Clock
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import write
 
 

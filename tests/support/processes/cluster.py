@@ -37,7 +37,7 @@ from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
-from tests.support.node_forks import spawn_node
+from tests.support.processes.node_forks import spawn_node
 
 T = TypeVar("T")
 # A reply of the plain-text protocol, as a test reads it.
@@ -187,6 +187,33 @@ class Process:
     def exit_status(self, within_s: float = WAIT_TIMEOUT_S) -> int:
         """Wait until it ends by itself; returns its exit status."""
         return self.popen.wait(within_s)
+
+
+class SingleNode(Process):
+    """A server that is its own cluster, or waits for others if it bootstraps none."""
+
+    def __init__(
+        self, directory: Path, port: int, *flags: str, founds: bool = True, **more: Any
+    ) -> None:
+        self.directory = directory / "data" / "node1"
+        self.address = ("127.0.0.1", port)
+        # Its own address is in --join, so that it does not find a cluster on the default ports.
+        own = (f"--port={port}", f"--join=127.0.0.1:{port}", *SHORT_TIMERS)
+        super().__init__(directory, *own, *(["--primary"] if founds else []), *flags, **more)
+
+    def serves(self) -> None:
+        """Wait until it takes writes."""
+        self.await_output("role=LEADER")
+        self.await_output("serving")
+        assert ask(self.address, "SET k 1")["status"] == "OK"
+
+    def kill(self) -> None:
+        self.popen.kill()
+        self.popen.wait()
+
+    def stop(self) -> int:
+        self.popen.terminate()
+        return self.exit_status()
 
 
 # ---- The cluster -------------------------------------------------------------------------------

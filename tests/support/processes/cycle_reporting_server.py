@@ -45,5 +45,5 @@ if __name__ == "__main__":
     unchanged = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     threading.Thread(target=report_on_signal, name="garbage-reporter", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_SETMASK, {*unchanged, SIGNAL})
-    sys.path[0] = str(SCRIPT.parents[2])
+    sys.path[0] = str(SCRIPT.parents[3])
     runpy.run_module("kv_store_server", run_name="__main__")

@@ -14,7 +14,7 @@ from typing import Self
 
 from kvstore.manager.ports import find_free_ports
 from kvstore.settings.address import Address
-from tests.support.cluster import ANSWER_S, eventually
+from tests.support.processes.cluster import ANSWER_S, eventually
 from tests.support.program import ROOT
 
 # On a slow machine, only the tests of silence may take a node for silent.

@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
-from tests.support.node_fork_server import OF_ONE_PROCESS
-from tests.support.node_forks import ForkedNode, fork_server_pids
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.node_fork_server import OF_ONE_PROCESS
+from tests.support.processes.node_forks import ForkedNode, fork_server_pids
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.cluster

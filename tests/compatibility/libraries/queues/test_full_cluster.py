@@ -21,12 +21,12 @@ from typing import Final, NamedTuple
 import pytest
 
 from kvstore.settings.address import Address
-from tests.libraries.queues.projects import FOR_FULL_SERVERS, Process, Project
-from tests.limits.cells import is_refusal
-from tests.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, VOLATILE_LRU, memory_limit
-from tests.limits.servers import Server, running_redis, running_store
-from tests.support.cluster import eventually
-from tests.support.local_cluster import Client
+from tests.cluster.limits.cells import is_refusal
+from tests.cluster.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, VOLATILE_LRU, memory_limit
+from tests.cluster.limits.servers import Server, running_redis, running_store
+from tests.compatibility.libraries.queues.projects import FOR_FULL_SERVERS, Process, Project
+from tests.support.in_process.local_cluster import Client
+from tests.support.processes.cluster import eventually
 from tests.support.program import ROOT
 
 KINDS: Final = ("succeeds", "retries", "delayed", "enqueues")

@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import silent
-from tests.libraries.queues.projects import LATE, LIBRARIES, Project
-from tests.support.cluster import Cluster, eventually
+from tests.compatibility.libraries.queues.projects import LATE, LIBRARIES, Project
+from tests.support.processes.cluster import Cluster, eventually
 from tests.support.sampling import selected_values
 
 KILLS = 4

@@ -24,12 +24,12 @@ import pytest
 
 from kvstore.redis import Redis
 from kvstore.testing import Cluster, Node
-from tests.libraries.queues.projects import Process
-from tests.libraries.recipes.servers import secure_server
-from tests.offered.examples import example_files, released_recipes
+from tests.compatibility.libraries.queues.projects import Process
+from tests.compatibility.libraries.recipes.servers import secure_server
+from tests.compatibility.releases.examples import example_files, released_recipes
 from tests.support.program import run_program
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 PROGRAMS = Path(__file__).with_name("programs")
 PAGE = (ROOT / "docs" / "REDIS_PY.md").read_text(encoding="utf-8").partition("\n## Recipes\n")[2]
 FILES = example_files("redis_py")

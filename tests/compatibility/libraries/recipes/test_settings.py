@@ -26,7 +26,7 @@ from redbeat.schedulers import get_redis
 from kvstore.redis import Connection, Redis
 from kvstore.redis.celery import Backend, Celery, Transport
 from kvstore.testing import Cluster
-from tests.libraries.recipes.servers import ADMIN_PASSWORD, secure_server
+from tests.compatibility.libraries.recipes.servers import ADMIN_PASSWORD, secure_server
 from tests.support.program import ROOT, run_program
 
 pytestmark = [

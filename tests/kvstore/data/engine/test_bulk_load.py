@@ -16,7 +16,7 @@ from kvstore.errors import OutOfMemoryError
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
 from kvstore.state.store import KeyValueStore
 from kvstore.version import BULK_LOAD_LEVEL, PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW, apply_one, small_blocks, write
 
 MIB = 1 << 20

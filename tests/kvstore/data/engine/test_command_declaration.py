@@ -17,7 +17,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.state.store import KeyValueStore
-from tests.support.cluster import STEADY_TIMERS, Cluster
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 from tests.support.program import ROOT, copy_program, run_program
 
 

@@ -20,7 +20,7 @@ from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import DATABASE_COUNT
 from kvstore.version import DATABASES_LEVEL, PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import NOW, flush, load, open_db, write
 
 LONG = b"long " * 20_000  # it has blocks

@@ -12,7 +12,7 @@ from kvstore.data.engine.key_sampler import KeySampler
 from kvstore.data.table.key_table import UNSHARDED_KEYS_MAX, KeyTable
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW, write
 
 LINES = [

@@ -25,7 +25,7 @@ from kvstore.memory.access_gossip import KeyAccessGossip
 from kvstore.state.entry_payload import decode_argvs
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
 DAY_MS = 86_400_000

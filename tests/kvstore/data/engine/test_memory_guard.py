@@ -26,7 +26,7 @@ from kvstore.state.entry_payload import (
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import MEMORY_GUARD_LEVEL, PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, apply_one, flush, load, open_db, read_made, write, write_lines
 
 MIB = 1 << 20

@@ -14,7 +14,7 @@ from kvstore.data.engine.unique_timestamps import (
     timestamp_digit_for_term,
 )
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 NOW_US = 1_700_000_000_000_000
 

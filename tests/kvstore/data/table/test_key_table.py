@@ -19,7 +19,7 @@ from kvstore.data.table.record_hashes import record_hash
 from kvstore.data.table.records import EMBEDDED_BYTES_MAX
 from kvstore.state.store import KeyValueStore
 from kvstore.version import COMPACT_KEYS_LEVEL
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW, flush, load, open_db, state, write, write_lines
 
 VALUES = (b"", b"v", "h\xff\x00", b"x" * EMBEDDED_BYTES_MAX, b"y" * (EMBEDDED_BYTES_MAX + 1))

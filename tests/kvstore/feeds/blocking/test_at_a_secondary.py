@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.persistence.state_machine import commands_in
 from raft.core.messages import Message, Proposal
-from tests.support.cluster import eventually
-from tests.support.local_cluster import local_cluster
-from tests.support.prompt_node import blocked
+from tests.support.in_process.local_cluster import local_cluster
+from tests.support.in_process.prompt_node import blocked
+from tests.support.processes.cluster import eventually
 
 
 @pytest.mark.slow

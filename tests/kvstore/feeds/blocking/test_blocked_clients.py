@@ -27,14 +27,14 @@ from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import (
+from tests.support.in_process.prompt_node import (
     PromptNode,
     RawClient,
     agree_on,
     blocked,
     client_of,
 )
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
 Wait = Callable[[str], RawClient]

@@ -28,7 +28,7 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import AskAgainError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import ManualLoop, SteppedClock
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW, read_made, write_lines
 
 SEEDS, STEPS = 40, 600

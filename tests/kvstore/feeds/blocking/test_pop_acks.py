@@ -21,8 +21,8 @@ from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
 from raft.transport.sockets import SocketReader
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.processes.cluster import eventually
 from tests.support.states import write
 
 

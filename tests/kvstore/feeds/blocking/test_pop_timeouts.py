@@ -17,12 +17,12 @@ import kvstore.redis
 from kvstore.state.batch_sessions import BatchSessions
 from kvstore.state.unacked_pops import UnackedPopTable
 from tests.kvstore.connections.test_gone_clients import EITHER_WAY, closes, serve
-from tests.whole_system.cluster import Cluster, Node, add_machine, eventually
-from tests.whole_system.connections import Address, Connection, encode
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import GONE_CLIENT_S, JOB_RETURN_S
-from tests.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.simulated.whole_system.cluster import Cluster, Node, add_machine, eventually
+from tests.simulated.whole_system.connections import Address, Connection, encode
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.limits import GONE_CLIENT_S, JOB_RETURN_S
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
 

@@ -17,8 +17,8 @@ import pytest
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 _TEXT = Path(__file__).with_name("blocking_cases.txt").read_text()
 

@@ -24,9 +24,9 @@ from kvstore.feeds.client_sockets import reset_on_close
 from kvstore.protocol.replies import Reply
 from kvstore.system.keepalive import PROBE_INTERVAL_S
 from tests.raft.support.certificates import make_certificates
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
-from tests.support.proxy import ProxyProcess
-from tests.whole_system.connections import encode
+from tests.simulated.whole_system.connections import encode
+from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster, RespConnection
+from tests.support.processes.proxy import ProxyProcess
 
 pytestmark = [
     pytest.mark.cluster,

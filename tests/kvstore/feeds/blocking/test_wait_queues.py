@@ -9,7 +9,7 @@ from kvstore.errors import KVError
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import agree_on
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import write
 
 Line = str

@@ -9,8 +9,8 @@ import redis
 
 from kvstore.connections.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, eventually
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

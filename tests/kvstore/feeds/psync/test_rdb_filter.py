@@ -7,7 +7,7 @@ import pytest
 from kvstore.connections.listener import TCPServer
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
 
 LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 end)"
 

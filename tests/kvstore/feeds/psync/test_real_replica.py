@@ -15,8 +15,8 @@ import pytest
 import redis
 
 from kvstore.testing import Cluster
-from tests.differential.servers import Address, redis_server
-from tests.support.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, eventually
+from tests.compatibility.redis_replies.servers import Address, redis_server
+from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, eventually
 
 pytestmark = [
     *(pytest.mark.cluster, pytest.mark.proof),

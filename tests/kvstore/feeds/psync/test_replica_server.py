@@ -28,8 +28,15 @@ from kvstore.state.replica_stream import PING, REPLICA_STREAM, ReplicaStream
 from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock
-from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect, serving
+from tests.support.in_process.prompt_node import (
+    PromptNode,
+    RawClient,
+    agree_on,
+    client_of,
+    connect,
+    serving,
+)
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
 Start = Callable[[SnapshotReader, Path], subprocess.Popen[bytes]]

@@ -14,8 +14,8 @@ from kvstore.feeds.tracking.tracking_table import ClientCache, TrackingMode
 from kvstore.protocol.replies import OK
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.version import PROGRAM
-from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.processes.cluster import eventually
 from tests.support.states import write
 
 

@@ -11,8 +11,8 @@ import redis
 from kvstore.statistics import recent
 from kvstore.statistics.recent import Sampler
 from kvstore.version import PROGRAM
-from tests.support.cluster import ask, eventually
-from tests.support.prompt_node import RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import RawClient, agree_on, blocked, client_of
+from tests.support.processes.cluster import ask, eventually
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from kvstore.connections.client_timeouts import ClientTimeouts
 from kvstore.connections.connection_states import BATCHED, IDLE, LISTENING
-from tests.whole_system.checks.wakeups import _is_being_changed
-from tests.whole_system.history import history
-from tests.whole_system.kernel.scheduler import kernel
+from tests.simulated.whole_system.checks.wakeups import _is_being_changed
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.scheduler import kernel
 
 
 def check_each_round() -> None:

@@ -12,16 +12,22 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from tests.whole_system.clients import Client
-from tests.whole_system.cluster import LARGE_DISK_BYTES, Cluster, Node, eventually, poll_until
-from tests.whole_system.connections import Connection, Error
-from tests.whole_system.cures import RECOVERY_S_MAX, list_standing_problems
-from tests.whole_system.history import history
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.kernel.scheduler import EPOCH_S
-from tests.whole_system.limits import GONE_CLIENT_S
-from tests.whole_system.site import Site
-from tests.whole_system.users import ask_who_am_i
+from tests.simulated.whole_system.clients import Client
+from tests.simulated.whole_system.cluster import (
+    LARGE_DISK_BYTES,
+    Cluster,
+    Node,
+    eventually,
+    poll_until,
+)
+from tests.simulated.whole_system.connections import Connection, Error
+from tests.simulated.whole_system.cures import RECOVERY_S_MAX, list_standing_problems
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.kernel.scheduler import EPOCH_S
+from tests.simulated.whole_system.limits import GONE_CLIENT_S
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.users import ask_who_am_i
 
 _SCRIPT = "return redis.call('INCR', KEYS[1])"
 # Each begins and ends without its keys, so that its replies are the same everywhere.

@@ -8,12 +8,12 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from tests.whole_system.cluster import Node, poll_until
-from tests.whole_system.connections import Error
-from tests.whole_system.faults.identities import RESTORE
-from tests.whole_system.history import history
-from tests.whole_system.kernel.scheduler import EPOCH_S
-from tests.whole_system.site import Site
+from tests.simulated.whole_system.cluster import Node, poll_until
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.faults.identities import RESTORE
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.scheduler import EPOCH_S
+from tests.simulated.whole_system.site import Site
 
 PAUSE_S = 3.0
 UNNOTICED_S_MAX = 20.0  # an idle cluster takes an election timeout to miss a node

@@ -15,9 +15,9 @@ from kvstore.feeds.blocking import blocked_clients, pop_acks
 from kvstore.statistics import recent
 from raft.transport import pacer
 from raft.transport.event_loop import EventLoop
-from tests.whole_system.history import history
-from tests.whole_system.kernel.descriptors import Epoll
-from tests.whole_system.kernel.scheduler import kernel
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.descriptors import Epoll
+from tests.simulated.whole_system.kernel.scheduler import kernel
 
 ROUNDING_S = 1e-6
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from kvstore.proxy.client_states import OPEN
 from kvstore.proxy.server import Proxy
 from kvstore.proxy.upstream_states import CLOSED, CONNECTING, DISCONNECTED, READY
-from tests.whole_system.history import history
+from tests.simulated.whole_system.history import history
 
 
 def check_each_tick() -> None:

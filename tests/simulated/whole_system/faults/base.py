@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.setups import Setup
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.setups import Setup
 
 BRIEF_S, USUAL_S = (0.2, 1.0, 3.0), (0.3, 2.0, 4.0, 9.0, 25.0)
 

@@ -15,16 +15,16 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from tests.whole_system.cluster import Node, eventually, poll_until
-from tests.whole_system.connections import Address, Connection, Login, encode, require
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import SILENT_FAILOVER_S, Limit
-from tests.whole_system.setups import MIB, MODEST_DISK_BYTES
-from tests.whole_system.site import Site
+from tests.simulated.whole_system.cluster import Node, eventually, poll_until
+from tests.simulated.whole_system.connections import Address, Connection, Login, encode, require
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.limits import SILENT_FAILOVER_S, Limit
+from tests.simulated.whole_system.setups import MIB, MODEST_DISK_BYTES
+from tests.simulated.whole_system.site import Site
 
 BLIP_S = 0.5
 LEFT_DISK_BYTES = 76 * MIB  # writes are refused below 64 MiB

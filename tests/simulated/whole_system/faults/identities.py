@@ -6,17 +6,17 @@ import math
 import shutil
 import time
 
-from tests.whole_system.cluster import Node, add_machine
-from tests.whole_system.connections import Connection, require
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.cluster import Node, add_machine
+from tests.simulated.whole_system.connections import Connection, require
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )
-from tests.whole_system.trouble import can_move
+from tests.simulated.whole_system.trouble import can_move
 
 UPGRADE, RESTORE = "upgrade", "restore-under-clients"
 

@@ -8,18 +8,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import permutations
 
-from tests.whole_system.cluster import Node
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.scheduler import Machine, kernel
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.scheduler import Machine, kernel
+from tests.simulated.whole_system.limits import (
     SILENT_FAILOVER_S,
     Harm,
     Limit,
 )
-from tests.whole_system.trouble import can_move, is_plain
+from tests.simulated.whole_system.trouble import can_move, is_plain
 
 DROPPED = "dropped-connections"
 

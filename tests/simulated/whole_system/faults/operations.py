@@ -6,12 +6,12 @@ import threading
 import time
 from contextlib import suppress
 
-from tests.whole_system.cluster import Node
-from tests.whole_system.connections import Connection, Error, Login
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.connections import Connection, Error, Login
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )

@@ -7,13 +7,13 @@ import signal
 import time
 from contextlib import ExitStack
 
-from tests.whole_system.clients import Route
-from tests.whole_system.cluster import frozen, poll_until
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Route
+from tests.simulated.whole_system.cluster import frozen, poll_until
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.limits import (
     EXIT_FAILOVER_S,
     Harm,
     Limit,

@@ -7,13 +7,13 @@ import threading
 import time
 from contextlib import ExitStack, suppress
 
-from tests.whole_system.cluster import Node
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.links import cut_off_until_the_log_has_moved_on
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.kernel.failpoints import Failpoint
-from tests.whole_system.kernel.network import network
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.links import cut_off_until_the_log_has_moved_on
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.kernel.failpoints import Failpoint
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.limits import (
     Harm,
 )
 

@@ -7,11 +7,11 @@ import time
 from contextlib import suppress
 from itertools import count
 
-from tests.whole_system.connections import Error
-from tests.whole_system.faults.base import BRIEF_S, fault, has_peers
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from itertools import combinations
 from random import Random
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import Node
-from tests.whole_system.history import history
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import (
     CUT_LINK_FOUND_S,
     DELAYS_KEPT_S,
     EXIT_FAILOVER_S,
@@ -21,8 +21,15 @@ from tests.whole_system.limits import (
     Harm,
     Limit,
 )
-from tests.whole_system.site import Site
-from tests.whole_system.trouble import Excuse, Incident, Reach, can_move, is_any_client, is_plain
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.trouble import (
+    Excuse,
+    Incident,
+    Reach,
+    can_move,
+    is_any_client,
+    is_plain,
+)
 
 TRIPS_MAX = 20  # one way, for a connection, its login and a request
 _LOST_PRIMARY_ERRORS = "(?i)connection|pipe|unknown|clusterdown|loading|masternotfound"

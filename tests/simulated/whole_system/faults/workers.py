@@ -9,15 +9,15 @@ from itertools import product
 
 import redis
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import poll_until
-from tests.whole_system.connections import Address, Connection, require
-from tests.whole_system.faults.harmless import harmless_event
-from tests.whole_system.faults.strike import Strike
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import JOB_RETURN_S
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import poll_until
+from tests.simulated.whole_system.connections import Address, Connection, require
+from tests.simulated.whole_system.faults.harmless import harmless_event
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.limits import JOB_RETURN_S
 
 REMOTE_PROXY = "behind a remote proxy"
 ROUTES = Route.NODE, Route.PROXY, Route.LIBRARY, REMOTE_PROXY

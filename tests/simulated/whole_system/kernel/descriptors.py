@@ -16,7 +16,7 @@ from heapq import heappop, heappush
 from select import PIPE_BUF, POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI
 from typing import NoReturn
 
-from tests.whole_system.kernel.scheduler import (
+from tests.simulated.whole_system.kernel.scheduler import (
     BYTE_S,
     SYSTEM_CALL_S,
     Watchers,

@@ -17,8 +17,8 @@ import sqlite3
 import stat
 from pathlib import Path
 
-from tests.whole_system.kernel.descriptors import fail
-from tests.whole_system.kernel.scheduler import (
+from tests.simulated.whole_system.kernel.descriptors import fail
+from tests.simulated.whole_system.kernel.scheduler import (
     BYTE_S,
     SYSTEM_CALL_S,
     Machine,

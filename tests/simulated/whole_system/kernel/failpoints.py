@@ -13,8 +13,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
 
-from tests.whole_system.kernel.instrumentation import is_product_file, short_path
-from tests.whole_system.kernel.scheduler import Machine, Watchers, kernel, wait_until, wake_all
+from tests.simulated.whole_system.kernel.instrumentation import is_product_file, short_path
+from tests.simulated.whole_system.kernel.scheduler import (
+    Machine,
+    Watchers,
+    kernel,
+    wait_until,
+    wake_all,
+)
 
 CALLER_COUNT = 3  # that tell two steps apart
 

@@ -37,9 +37,16 @@ from pathlib import Path
 
 from lupa import lua51
 
-from tests.whole_system.kernel import descriptors, disks, processes, releases, sockets, threads
-from tests.whole_system.kernel.descriptors import FIRST_FD, RawFile, own_table
-from tests.whole_system.kernel.instrumentation import (
+from tests.simulated.whole_system.kernel import (
+    descriptors,
+    disks,
+    processes,
+    releases,
+    sockets,
+    threads,
+)
+from tests.simulated.whole_system.kernel.descriptors import FIRST_FD, RawFile, own_table
+from tests.simulated.whole_system.kernel.instrumentation import (
     CHECK_LOCK,
     COUNT_CALL,
     FIX_HASH,
@@ -47,9 +54,9 @@ from tests.whole_system.kernel.instrumentation import (
     ROOT,
     instrument_imports,
 )
-from tests.whole_system.kernel.processes import find_program, own_program
-from tests.whole_system.kernel.releases import name_in_release
-from tests.whole_system.kernel.scheduler import (
+from tests.simulated.whole_system.kernel.processes import find_program, own_program
+from tests.simulated.whole_system.kernel.releases import name_in_release
+from tests.simulated.whole_system.kernel.scheduler import (
     kernel,
     monotonic,
     offer_core,

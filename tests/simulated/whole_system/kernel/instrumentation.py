@@ -16,7 +16,7 @@ from pathlib import Path
 from types import CodeType
 from zlib import crc32
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 PRODUCT = ("kvstore", "raft", "kv_store_server", "cluster_manager")
 # The names of the builtins that the inserted lines call.
 COUNT_CALL, CHECK_LOCK, FIX_HASH = "__count_call__", "__check_lock__", "__fix_hash__"

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from tests.whole_system.kernel.scheduler import Machine, kernel
+from tests.simulated.whole_system.kernel.scheduler import Machine, kernel
 
 Address = tuple[str, int]
 

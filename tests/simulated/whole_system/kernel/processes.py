@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from tests.whole_system.kernel.descriptors import (
+from tests.simulated.whole_system.kernel.descriptors import (
     FIRST_FD,
     FileTable,
     PipeReader,
@@ -21,9 +21,9 @@ from tests.whole_system.kernel.descriptors import (
     fail,
     own_table,
 )
-from tests.whole_system.kernel.disks import MOUNT_ROOT
-from tests.whole_system.kernel.releases import name_in_release
-from tests.whole_system.kernel.scheduler import (
+from tests.simulated.whole_system.kernel.disks import MOUNT_ROOT
+from tests.simulated.whole_system.kernel.releases import name_in_release
+from tests.simulated.whole_system.kernel.scheduler import (
     Machine,
     Process,
     Watchers,
@@ -33,7 +33,7 @@ from tests.whole_system.kernel.scheduler import (
     wait_until,
     wake_all,
 )
-from tests.whole_system.kernel.threads import (
+from tests.simulated.whole_system.kernel.threads import (
     Thread,
     current_thread,
     list_threads,

@@ -16,7 +16,7 @@ from types import ModuleType
 import pytest
 
 from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, cached_tree
-from tests.whole_system.kernel.instrumentation import PRODUCT, InstrumentingLoader
+from tests.simulated.whole_system.kernel.instrumentation import PRODUCT, InstrumentingLoader
 
 VERSIONS = [LAST_OF_A_LOWER_LEVEL, LAST_RELEASE]
 

@@ -9,9 +9,9 @@ import termios
 from contextlib import suppress
 from select import POLLIN, POLLOUT
 
-from tests.whole_system.kernel.descriptors import File, fail, fd_of, own_table
-from tests.whole_system.kernel.network import LOOPBACK, Address, network
-from tests.whole_system.kernel.scheduler import (
+from tests.simulated.whole_system.kernel.descriptors import File, fail, fd_of, own_table
+from tests.simulated.whole_system.kernel.network import LOOPBACK, Address, network
+from tests.simulated.whole_system.kernel.scheduler import (
     BYTE_S,
     SYSTEM_CALL_S,
     Machine,
@@ -19,8 +19,8 @@ from tests.whole_system.kernel.scheduler import (
     monotonic,
     offer_core,
 )
-from tests.whole_system.kernel.tcp import ANY_HOST, State, TcpSocket
-from tests.whole_system.kernel.unix_sockets import UnixSocket
+from tests.simulated.whole_system.kernel.tcp import ANY_HOST, State, TcpSocket
+from tests.simulated.whole_system.kernel.unix_sockets import UnixSocket
 
 SIOCOUTQNSD = 0x894B
 CONNECTION_S = 30e-6  # what it costs to open or accept one

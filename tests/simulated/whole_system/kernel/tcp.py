@@ -13,9 +13,9 @@ from collections import deque
 from enum import IntEnum
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
 
-from tests.whole_system.kernel.descriptors import File, fail
-from tests.whole_system.kernel.network import LOOPBACK, Address, network
-from tests.whole_system.kernel.scheduler import Machine, kernel
+from tests.simulated.whole_system.kernel.descriptors import File, fail
+from tests.simulated.whole_system.kernel.network import LOOPBACK, Address, network
+from tests.simulated.whole_system.kernel.scheduler import Machine, kernel
 
 ANY_HOST = "0.0.0.0"
 RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX = 0.2, 120.0

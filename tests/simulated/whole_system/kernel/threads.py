@@ -14,8 +14,8 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 
-from tests.whole_system.kernel.instrumentation import is_product_file, short_path
-from tests.whole_system.kernel.scheduler import (
+from tests.simulated.whole_system.kernel.instrumentation import is_product_file, short_path
+from tests.simulated.whole_system.kernel.scheduler import (
     CALL_S,
     Process,
     Task,

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Callable
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
 
-from tests.whole_system.kernel.descriptors import File, fail
-from tests.whole_system.kernel.network import network
-from tests.whole_system.kernel.scheduler import Machine, kernel, wait_until
+from tests.simulated.whole_system.kernel.descriptors import File, fail
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.scheduler import Machine, kernel, wait_until
 
 BUFFER_BYTES = 208 << 10  # net.core.wmem_default
 

@@ -6,15 +6,15 @@ import threading
 import time
 from collections import deque
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.connections import Error
-from tests.whole_system.history import history
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import (
     Limit,
 )
-from tests.whole_system.setups import Setup
-from tests.whole_system.trouble import Excuse
-from tests.whole_system.workloads.base import Workload
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.trouble import Excuse
+from tests.simulated.whole_system.workloads.base import Workload
 
 SESSION_BYTES = 20_000
 

@@ -6,16 +6,16 @@ import threading
 from collections.abc import Callable, Sequence
 from random import Random
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.history import history
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )
-from tests.whole_system.setups import Setup
-from tests.whole_system.site import Site
-from tests.whole_system.trouble import is_plain
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.trouble import is_plain
 
 ALL_ROUTES = Route.NODE, Route.NODE, Route.SENTINEL, *[Route.PROXY] * 3, *[Route.LIBRARY] * 2
 BARE_ROUTES = Route.NODE, Route.PROXY  # for clients without redis-py

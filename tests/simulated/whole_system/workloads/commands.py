@@ -1,6 +1,6 @@
 """Random commands from the command table, and an operator's questions, on every request path (G8, G14).
 
-Nothing here knows a right reply: ``tests/differential`` does. But each request must be answered,
+Nothing here knows a right reply: ``tests/compatibility/redis_replies`` does. But each request must be answered,
 no thread may die of one, and the nodes' hashes must stay equal.
 """
 
@@ -14,22 +14,22 @@ from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 
 from kvstore.commands.registry import COMMANDS
-from tests.differential.histories import HistoryGenerator
-from tests.support.usages import requests
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import HTTP_PORT
-from tests.whole_system.connections import Address, Connection, Error, Login, require
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import LOOPBACK
-from tests.whole_system.kernel.processes import Program
-from tests.whole_system.limits import (
+from tests.compatibility.redis_replies.histories import HistoryGenerator
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import HTTP_PORT
+from tests.simulated.whole_system.connections import Address, Connection, Error, Login, require
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import LOOPBACK
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.limits import (
     FAILOVER_TIMEOUT_S,
     Harm,
     Limit,
 )
-from tests.whole_system.site import PROXY_HTTP_PORT
-from tests.whole_system.trouble import Excuse
-from tests.whole_system.workloads.base import BARE_ROUTES, Workload
+from tests.simulated.whole_system.site import PROXY_HTTP_PORT
+from tests.simulated.whole_system.trouble import Excuse
+from tests.simulated.whole_system.workloads.base import BARE_ROUTES, Workload
+from tests.support.usages import requests
 
 DATABASE = 1  # the other workloads have their keys in database 0
 _OTHER_DATABASES = {b"FLUSHALL", b"SWAPDB", b"MOVE", b"COPY", b"SESSION", b"ONCE"}

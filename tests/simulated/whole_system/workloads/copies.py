@@ -13,12 +13,12 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import count
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import Node
-from tests.whole_system.connections import Connection, Error, encode, require
-from tests.whole_system.history import history
-from tests.whole_system.setups import Setup
-from tests.whole_system.workloads.base import Workload
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.connections import Connection, Error, encode, require
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.workloads.base import Workload
 
 COPY_COUNT = 16  # for each turn of another kind: few of them share an entry with a new batch
 TURN_COUNT = 8  # in one session

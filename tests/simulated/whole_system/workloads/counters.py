@@ -8,10 +8,10 @@ from contextlib import suppress
 import redis
 
 from kvstore.errors import KVError
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.workloads.base import Workload
 from tests.support.linearizability import Kind, Operation, check_bank, check_counter
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.history import history
-from tests.whole_system.workloads.base import Workload
 
 ACCOUNT_COUNT, BALANCE = 3, 100
 

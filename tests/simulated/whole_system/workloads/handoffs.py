@@ -7,12 +7,12 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from tests.whole_system.clients import Client
-from tests.whole_system.cluster import Node
-from tests.whole_system.connections import require
-from tests.whole_system.history import history
-from tests.whole_system.setups import Setup
-from tests.whole_system.workloads.base import HIDING_ROUTES, Workload
+from tests.simulated.whole_system.clients import Client
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.connections import require
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.workloads.base import HIDING_ROUTES, Workload
 
 _PUSH = "return redis.call('RPUSH', KEYS[1], 1)"
 

@@ -8,20 +8,20 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 
-from tests.whole_system.clients import Client, Outcome, Route
-from tests.whole_system.cluster import poll_until
-from tests.whole_system.connections import Error
-from tests.whole_system.faults.identities import RESTORE
-from tests.whole_system.faults.links import DROPPED
-from tests.whole_system.history import history
-from tests.whole_system.kernel.network import network
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Client, Outcome, Route
+from tests.simulated.whole_system.cluster import poll_until
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.faults.identities import RESTORE
+from tests.simulated.whole_system.faults.links import DROPPED
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.limits import (
     REQUEUE_S,
     Harm,
     Limit,
 )
-from tests.whole_system.trouble import can_move, is_plain
-from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
+from tests.simulated.whole_system.trouble import can_move, is_plain
+from tests.simulated.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
 UNCONFIRMED = "handed out a popped element that no node has confirmed"  # by one that gives up

@@ -14,11 +14,11 @@ from itertools import combinations, count
 
 from kvstore import KVStoreClient
 from kvstore.errors import KVError
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.history import history
-from tests.whole_system.limits import Harm, Limit
-from tests.whole_system.setups import Setup
-from tests.whole_system.workloads.base import Workload
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import Harm, Limit
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.workloads.base import Workload
 
 TTL_S = 3.0
 LONG_TTL_S = 86400

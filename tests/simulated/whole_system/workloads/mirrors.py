@@ -8,16 +8,16 @@ from contextlib import suppress
 from functools import partial
 
 from kvstore.errors import ChangesGoneError, KVError
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import poll_until
-from tests.whole_system.connections import Connection, Error, encode, require
-from tests.whole_system.history import history
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import poll_until
+from tests.simulated.whole_system.connections import Connection, Error, encode, require
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import (
     Harm,
 )
-from tests.whole_system.setups import Setup
-from tests.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
-from tests.whole_system.workloads.subscribers import check_close
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
+from tests.simulated.whole_system.workloads.subscribers import check_close
 
 STALE_S_MAX = 5.0  # without a fault
 STALE_IN_A_FAILURE_S_MAX = 16.0 + 1.0  # docs/COMMANDS.md; and a cache looks once a second

@@ -11,15 +11,15 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
 
-from tests.whole_system.clients import Answer, Client, Outcome
-from tests.whole_system.history import history
-from tests.whole_system.limits import (
+from tests.simulated.whole_system.clients import Answer, Client, Outcome
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import (
     EXIT_FAILOVER_S,
     SILENT_FAILOVER_S,
     Harm,
     Limit,
 )
-from tests.whole_system.workloads.base import Workload
+from tests.simulated.whole_system.workloads.base import Workload
 
 _SCRIPT = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
 _LIBRARY = """#!lua name={0}

@@ -7,13 +7,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
+from tests.simulated.whole_system import clients
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import Node
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.workloads.base import Workload
 from tests.support.linearizability import Kind, Operation, Outcome, check_registers
-from tests.whole_system import clients
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import Node
-from tests.whole_system.connections import Error
-from tests.whole_system.history import history
-from tests.whole_system.workloads.base import Workload
 
 OPERATIONS_PER_KEY, UNKNOWNS_PER_KEY = 60, 3
 _READ = "return redis.call('GET', KEYS[1])"

@@ -13,13 +13,18 @@ from itertools import count
 
 import redis
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import poll_until
-from tests.whole_system.connections import Error
-from tests.whole_system.history import history
-from tests.whole_system.limits import BACKLOG_SHARE, Harm, Limit
-from tests.whole_system.trouble import Excuse, can_move
-from tests.whole_system.workloads.base import BARE_ROUTES, HIDING_ROUTES, SILENCE_S_MAX, Workload
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import poll_until
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.limits import BACKLOG_SHARE, Harm, Limit
+from tests.simulated.whole_system.trouble import Excuse, can_move
+from tests.simulated.whole_system.workloads.base import (
+    BARE_ROUTES,
+    HIDING_ROUTES,
+    SILENCE_S_MAX,
+    Workload,
+)
 
 LARGE_BYTES = 4000
 SLOW_PAUSE_S, SLOW_FOR_S = 10.0, 80.0  # a slow subscriber takes so long for a large message

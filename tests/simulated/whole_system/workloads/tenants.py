@@ -6,11 +6,11 @@ import time
 from contextlib import suppress
 from random import Random
 
-from tests.whole_system.clients import Client, Route
-from tests.whole_system.cluster import PROXY_ADDRESS
-from tests.whole_system.connections import Connection, Error, Login, encode
-from tests.whole_system.history import history
-from tests.whole_system.workloads.base import Workload
+from tests.simulated.whole_system.clients import Client, Route
+from tests.simulated.whole_system.cluster import PROXY_ADDRESS
+from tests.simulated.whole_system.connections import Connection, Error, Login, encode
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.workloads.base import Workload
 
 DATABASES = 13, 14
 _RIGHTS = "~tenants*", "+select", "+echo", "+get", "+set", "+multi", "+exec", "+acl|whoami"
