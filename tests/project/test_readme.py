@@ -36,7 +36,7 @@ PAGES = sorted(
         "docs/**/*.md",
         "*/README.md",
         "kvstore/CALL_BY_CALL.md",
-        "tests/**/README.md",
+        "tests/*/**/README.md",
     )
     for page in ROOT.glob(pattern)
 )
