@@ -29,7 +29,7 @@ _PURPOSES: Final = {
     "docs/": "The manual, and the program that writes its tables",
     "examples/": "Tested programs that connect to a cluster, in five languages",
     "packaging/": "A smaller distribution for pip, with only `kvstore.redis` and `kv-proxy`",
-    "tests/": "All tests: the [testing guide](TESTING_GUIDE.md) explains each kind",
+    "tests/": "All tests: [their map](../tests/README.md) explains each kind",
     ".gitignore": "What git ignores",
     "CHANGELOG.md": "What changed in each release, and how to upgrade",
     "CONTRIBUTING.md": "How to change the code",
