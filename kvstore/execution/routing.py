@@ -4,7 +4,7 @@ This is the counterpart of ``processCommand`` in Redis. It runs on the event loo
 ``raft-loop``), which serves all clients and peers and must never block. ``ClientReader``
 (``kvstore/connections/reader.py``) calls it, and sends the request on its way.
 
-The route only affects speed. Every route gives the same reply, which ``tests/request_paths`` checks.
+The route only affects speed. Every route gives the same reply, which ``tests/cluster/request_paths`` checks.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.state.transactions import CommandQueue
 from kvstore.version import PROGRAM
 from raft.core.limits import STEP_ITEM_BYTES_MAX
-from tests.support.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode, agree_on
 
 COMMANDS = ("SET k v", "GET k", "INCR n", "BLPOP q 0", "EVAL return 0", "KEYS *", "PING", "NOSUCH")
 ROUTES = {

@@ -1,0 +1,354 @@
+"""A node crashes between any two disk operations, and nothing is lost.
+
+``tests/cluster/crash_points/failpoint_server.py`` has the steps, and runs as the node. Some tests have only
+one node: it can't copy from others, so each write that it answered must be on its own disk. What
+dies while it installs a state loses its power too, in ``tests/cluster/crash_points/test_power_loss.py``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+import pytest
+
+from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.replies import Reply
+from tests.cluster.crash_points.failpoint_server import VARIABLE, points
+from tests.support.processes.cluster import (
+    STEADY_TIMERS,
+    WAIT_TIMEOUT_S,
+    Cluster,
+    RespConnection,
+    ask,
+    eventually,
+)
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SERVER = Path(__file__).with_name("failpoint_server.py")
+VALUE = "x" * 4000
+# With such a small log, the state is saved often, and the log is cut after that.
+SMALL_LOG = ("--max-log", "1MiB")
+BATCH = 20
+BATCHES_MAX = 60
+
+# `make crash-points` takes every step, `make proofs` the first one of each group.
+EVERY_POINT = bool(os.environ.get("KV_TEST_EVERY_POINT"))
+LISTED: set[str] = set()  # every step of the groups below
+
+
+def select_points(*points: str) -> Sequence[str]:
+    LISTED.update(points)
+    return points if EVERY_POINT else points[:1]
+
+
+SAVE = select_points(
+    "save-committed",
+    "save-rows-written",
+    "save-begun",
+    "save-header-written",
+    "save-synced",
+)
+CUT = select_points(
+    "drop_before before unlink 2", "drop_before before unlink", "drop_before before fsync"
+)
+SEGMENT = select_points(
+    *(f"_create_segment before {call}" for call in ("fdatasync", "pwrite", "fsync"))
+)
+APPEND = select_points(
+    "append torn 3",
+    "append before fdatasync 3",
+    "append before pwrite 3",
+    "after ReplicationLog.append 3",
+    "before Applier._apply 3",
+    "after Applier._apply 3",
+)
+VOTE = select_points("vote before fdatasync", "vote before pwrite", "after ReplicationLog.append")
+INSTALL = select_points(
+    "install-renamed",
+    "_create_segment before fdatasync",
+    "reset before unlink",
+    "snapshot-received",
+    "snapshot-synced",
+    "install-closed",
+    "install-synced",
+    "snapshot-verified",
+    "snapshot-loading",
+    "snapshot-loaded",
+    "before ReplicationLog.reset",
+    "_create_segment before pwrite",
+    "before Snapshotter.on_chunk 2",
+    "after Snapshotter.on_chunk 3",
+    "_create_segment before fsync",
+    "reset before fsync",
+    "after ReplicationLog.reset",
+)
+FOLLOW = select_points(
+    "after ReplicationLog.append 3",
+    "after LogWriter._write 3",
+    "append torn 3",
+    "append before fdatasync 3",
+    "before Applier._apply 3",
+    "before Driver._on_durable 3",
+    "after Applier._apply 3",
+    "before RaftCore._commit_to as secondary 3",
+    "after RaftCore._commit_to as secondary 3",
+)
+LEAD = select_points(
+    "before PendingWrites.on_applied 20",
+    "after _Connection.try_send entries 20",
+    "before _Connection.try_send entries 20",
+    "before Applier._apply 20",
+    "after Applier._apply 20",
+    "append before fdatasync 20",
+    "after ReplicationLog.append 20",
+    "before RaftCore._commit_to as primary 20",
+    "after RaftCore._commit_to as primary 20",
+)
+RESTORE = select_points(
+    "install-renamed",
+    "reset before unlink",
+    "save_identity before rename 2",
+    "snapshot-received",
+    "snapshot-synced",
+    "install-closed",
+    "install-synced",
+    "snapshot-verified",
+    "before ReplicationLog.reset",
+    "_create_segment before fsync",
+    "reset before fsync",
+    "after ReplicationLog.reset",
+    "append before fdatasync",
+    "after ReplicationLog.append",
+)
+
+
+class Writes:
+    """The writes to a cluster, alternately to keys and to a hash, and which were acknowledged."""
+
+    def __init__(self) -> None:
+        self.done = 0  # batches, each of which is one command
+        self.unknown: set[int] = set()
+
+    @staticmethod
+    def _batch(number: int) -> dict[str, str]:
+        return {f"key:{number}:{i}": f"{number}:{i}:{VALUE}" for i in range(BATCH)}
+
+    def write_until_it_dies(self, connection: RespConnection) -> None:
+        """Write batches until one is not answered."""
+        for _ in range(BATCHES_MAX):
+            if not self.write(connection):
+                return
+
+    def write(self, connection: RespConnection) -> bool:
+        """Write the next batch; returns whether it was answered."""
+        number = self.done
+        self.done += 1
+        args = [arg for pair in self._batch(number).items() for arg in pair]
+        try:
+            reply: Reply = connection.ask(*(("HSET", "hash") if number % 2 else ("MSET",)), *args)
+        except ConnectionError:
+            self.unknown.add(number)
+            return False
+        assert reply in ("OK", BATCH), reply
+        return True
+
+    def check(self, ask: Callable[..., Reply]) -> None:
+        """An answered batch must be there. Another one is there as a whole or not at all."""
+        for number in range(self.done):
+            pairs = self._batch(number)
+            found = ask(*(("HMGET", "hash") if number % 2 else ("MGET",)), *pairs)
+            if number in self.unknown and found == [None] * BATCH:
+                continue
+            assert found == [value.encode() for value in pairs.values()], f"batch {number}"
+
+
+def start_with_failpoint(
+    cluster: Cluster, node_id: str, monkeypatch: pytest.MonkeyPatch, point: str
+) -> psutil.Popen:
+    """Start a node that has to die at this step; returns its process."""
+    with monkeypatch.context() as patch:
+        patch.setenv(VARIABLE, point)
+        cluster.start(node_id)
+    process = cluster.manager._processes.find(cluster.node(node_id))
+    assert isinstance(process, psutil.Popen)
+    return process
+
+
+# ---- A node alone ------------------------------------------------------------------------------
+
+
+class SingleNode(NamedTuple):
+    """A cluster of one."""
+
+    cluster: Cluster
+    writes: Writes
+
+
+@pytest.fixture(scope="module")
+def alone() -> Iterator[SingleNode]:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
+        yield SingleNode(cluster, Writes())
+
+
+@pytest.mark.parametrize("point", [*SAVE, *CUT, *SEGMENT, *APPEND, *VOTE])
+def test_node_alone_when_it_dies_at_a_step_then_every_acknowledged_write_is_there(
+    alone: SingleNode, monkeypatch: pytest.MonkeyPatch, point: str
+) -> None:
+    """While it saves its state, cuts its log, begins a segment of it, appends, or votes."""
+    cluster, writes = alone
+    cluster.kill_if_running("node1")
+    process = start_with_failpoint(cluster, "node1", monkeypatch, point)
+    cluster.eventually(
+        lambda: process.poll() is not None or cluster.status("node1"), "node1 answers"
+    )
+    with contextlib.suppress(ConnectionError), cluster.resp("node1") as connection:
+        writes.write_until_it_dies(connection)
+    assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
+
+    cluster.start("node1")
+
+    cluster.primary()
+    with cluster.resp("node1") as connection:
+        writes.check(connection.ask)
+
+
+# ---- Three nodes -------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def trio() -> Iterator[Cluster]:
+    with Cluster(*STEADY_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("role", "point"),
+    [*(("SECONDARY", point) for point in FOLLOW), *(("PRIMARY", point) for point in LEAD)],
+)
+def test_node_of_three_when_it_dies_at_a_step_then_all_have_what_was_answered(
+    trio: Cluster, monkeypatch: pytest.MonkeyPatch, role: str, point: str
+) -> None:
+    """A write that a primary had not answered when it died is there as a whole or not at all."""
+    trio.heal()
+    with trio.resp(trio.primary()) as connection:
+        assert connection.ask("FLUSHALL") == "OK"
+    victim, writes = trio.secondaries()[0], Writes()
+    trio.kill(victim)
+    process = start_with_failpoint(trio, victim, monkeypatch, point)
+
+    def has_role() -> bool:
+        status = trio.status(victim)
+        if role == "PRIMARY" and status is not None and status["role"] != role:
+            trio.ask(trio.primary(), f"FAILOVER TO {victim}")
+            return False
+        return status is not None or process.poll() is not None
+
+    def write_and_poll() -> bool:
+        return not writes.write(connection) or process.poll() is not None
+
+    trio.eventually(has_role, f"{victim} is {role}, or dead")
+    with (
+        contextlib.suppress(ConnectionError),
+        trio.resp(victim if role == "PRIMARY" else trio.primary()) as connection,
+    ):
+        trio.eventually(write_and_poll, f"{victim} dies")
+    assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
+
+    assert role == "PRIMARY" or not writes.unknown
+    with trio.resp(trio.primary(trio.others(victim))) as connection:
+        writes.check(connection.ask)
+    trio.start(victim)
+    trio.await_in_sync()
+
+
+# ---- A backup restored -------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def backup(alone: SingleNode, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A backup of a state with keys."""
+    cluster, writes = alone
+    cluster.heal()
+    with cluster.resp("node1") as connection:
+        assert writes.write(connection)
+    path = tmp_path_factory.mktemp("backup") / "backup"
+    cluster.manager.backup(path, report=lambda line: None)
+    return path
+
+
+@pytest.mark.parametrize("point", RESTORE)
+def test_restore_when_it_dies_at_a_step_then_the_same_command_goes_on(
+    backup: Path, alone: SingleNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
+) -> None:
+    """A directory that is only half restored does no harm."""
+    port, peer_port = find_free_ports(2)
+    here = [f"--port={port}", f"--peer-port={peer_port}", f"--join=127.0.0.1:{port}"]
+    command = [sys.executable, str(SERVER), "--primary", *here, f"--data-dir={tmp_path / 'data'}"]
+    command.append(f"--restore-from={backup}")
+
+    died = subprocess.run(
+        command, env={**os.environ, VARIABLE: point}, timeout=WAIT_TIMEOUT_S, capture_output=True
+    )
+    assert died.returncode == -signal.SIGKILL, died.stderr.decode()
+
+    with serving(command, port, tmp_path / "log") as connection:
+        alone.writes.check(connection.ask)
+
+
+@contextlib.contextmanager
+def serving(command: Sequence[str], port: int, path: Path) -> Iterator[RespConnection]:
+    """Run a node that is alone, and give a connection to it once it leads; it logs to ``path``."""
+    with path.open("wb") as log:
+        process = psutil.Popen(command, stdout=log, stderr=log)
+    try:
+        eventually(lambda: is_primary(("127.0.0.1", port)), "it serves", explain=path.read_text)
+        with RespConnection(("127.0.0.1", port)) as connection:
+            yield connection
+    finally:
+        process.kill()
+        process.wait()
+
+
+def is_primary(address: tuple[str, int]) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(ask(address, "GET anything")["status"] == "NOT_FOUND")
+    return False
+
+
+# ---- The harness -------------------------------------------------------------------------------
+
+
+def test_point_when_it_does_not_exist_then_the_server_does_not_start() -> None:
+    """Nothing would die, and the test would pass."""
+    env = {**os.environ, VARIABLE: "save-comitted"}
+
+    process = subprocess.run(
+        [sys.executable, str(SERVER)], env=env, capture_output=True, check=False
+    )
+
+    assert process.returncode == 1
+    assert b"there is no step 'save-comitted'" in process.stderr
+
+
+def test_points_when_state_db_gets_a_new_step_then_a_test_dies_there() -> None:
+    """The lists above have every step of ``kvstore/persistence/`` that is not tested elsewhere."""
+    steps = {point for point in points() if "-" in point and " " not in point}
+
+    # In tests/kvstore/persistence/test_state_db.py.
+    elsewhere = {"create-synced", "create-renamed", "snapshot-copied", "fold-synced"}
+    elsewhere.add("compaction-step")
+    assert steps - LISTED == elsewhere
+
+
+def test_points_when_listed_then_they_exist() -> None:
+    """So a misspelt step is noticed even if only `make crash-points` would take it."""
+    assert {point.rstrip(" 0123456789") for point in LISTED} <= points()

@@ -1,0 +1,97 @@
+"""What a node shows between dropping its keys and having loaded a snapshot. It runs on the simulator."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.errors import ForbiddenError, WrongPasswordError
+from kvstore.persistence import snapshots
+from raft.core.messages import AppendEntries, Message
+from raft.driver.inbox import Inbox
+from tests.cluster.crash_points.test_crash_points import SMALL_LOG, Writes
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.kernel.processes import own_program
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS, RespConnection
+
+pytestmark = pytest.mark.proof
+
+
+def losing_entries(node: Node):
+    """A context in which the node drops every append but heartbeats."""
+    on_messages = Inbox.on_messages
+
+    def without_entries(inbox: Inbox, messages: Sequence[Message]) -> None:
+        if own_program() is node.program:
+            messages = [m for m in messages if not (isinstance(m, AppendEntries) and m.entries)]
+        on_messages(inbox, messages)
+
+    return patch.object(Inbox, "on_messages", without_entries)
+
+
+@simulated
+def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_silent() -> None:
+    """Its clients were there before, and go on afterwards."""
+    is_loading, may_load = threading.Event(), threading.Event()
+
+    def hold_the_load(step: str) -> None:
+        if step == "snapshot-loading":
+            is_loading.set()
+            may_load.wait()
+
+    snapshots.failpoint = hold_the_load
+    trio = Cluster.found(*SHORT_TIMERS, *SMALL_LOG, "--replica-reads=stale")
+    primary, (victim, bystander) = trio.primary(), trio.secondaries()
+    writer = RespConnection(primary.address)
+    reader, worker, consumer = (RespConnection(victim.address) for _ in range(3))
+    assert writer.ask("SET", "old", "1") == "OK"
+    assert writer.ask("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM") == "OK"
+    assert writer.ask("ACL", "SETUSER", "guest", "on", ">right", "+ping") == "OK"
+    assert writer.ask("ACL", "SETUSER", "default", "-keys") == "OK"
+    assert reader.ask("READONLY") == "OK"
+    worker.send("BLPOP", "jobs", "0")
+    consumer.send("XREADGROUP", "GROUP", "group", "me", "BLOCK", "0", "STREAMS", "stream", ">")
+    eventually(lambda: b"blocked_clients:2" in bytes(reader.ask("INFO", "clients")), "both wait")
+    before, writes = trio.await_in_sync(), Writes()
+
+    # Or the frozen node would catch up from what its socket has held.
+    with losing_entries(victim):
+        with victim.frozen():
+            last_index = primary.status()["applied_index"]
+
+            def has_cut_its_log(node: Node) -> bool:
+                return node.status()["first_index"] > last_index + 1
+
+            eventually(
+                lambda: writes.write(writer) and all(map(has_cut_its_log, (primary, bystander))),
+                "the others have cut their logs",
+            )
+        eventually(is_loading.is_set, "it has dropped its keys")
+
+    status = victim.status()
+    assert not status["ready"] and status["keys"] >= before["keys"]
+    assert b"loading:1" in bytes(reader.ask("INFO", "everything"))
+    for read in (("GET", "old"), ("DBSIZE",), ("SCAN", "0"), ("EXISTS", "stream")):
+        assert "is loading a snapshot" in str(reader.ask(*read)), read
+    with victim.connect() as plain:
+        assert plain.pipeline([("READONLY",), ("GET", "old")])[1].code == "LOADING"
+    with victim.connect(timeout_s=1) as impatient:
+        assert impatient.call("BLPOP", "other", 0.2).code == "LOADING"
+    stranger = RespConnection(victim.address)
+    assert isinstance(stranger.ask("KEYS", "*"), ForbiddenError)
+    assert isinstance(stranger.ask("AUTH", "guest", "wrong"), WrongPasswordError)
+    assert stranger.ask("AUTH", "guest", "right") == "OK"
+    assert writer.ask("RPUSH", "jobs", "job") == 1
+    assert writer.ask("XADD", "stream", "1-1", "f", "v") == b"1-1"
+    may_load.set()
+
+    assert next(worker.replies()) == [b"jobs", b"job"]
+    assert next(consumer.replies()) == [[b"stream", [[b"1-1", [b"f", b"v"]]]]]
+    eventually(lambda: victim.status()["ready"], "it is ready")
+    trio.await_in_sync()
+    assert reader.ask("GET", "old") == b"1"
+    writes.check(reader.ask)

@@ -1,0 +1,52 @@
+"""A proxy that notices a crash late, as on a busy machine."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.interrupted_clients.rows import PASSWORD, has_input
+from tests.cluster.interrupted_clients.stage import Proxy, simulated_cluster
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.in_process.local_cluster import Client
+
+pytestmark = pytest.mark.proof
+
+
+@simulated
+def test_login_when_the_restarted_node_does_not_know_the_user_yet_then_it_holds() -> None:
+    with simulated_cluster() as cluster:
+        node = cluster.nodes[1]
+        proxy = Proxy(node)
+        client = Client(proxy.address)
+        client.call("ACL", "SETUSER", "app", "on", f">{PASSWORD}", "~*", "+@all")
+        client.call("AUTH", "app", PASSWORD)
+
+        # So it does not learn which entries of its log are committed.
+        with cluster.partition(node):
+            with proxy.suspended():
+                node.crash()
+                node.start()
+            reply = client.ask("ACL", "WHOAMI")
+
+        assert reply == b"app", reply
+
+
+@simulated
+def test_read_of_new_entries_when_one_is_added_before_the_move_then_it_is_not_skipped() -> None:
+    def is_blocked() -> bool:
+        return any(node.info("clients")["blocked_clients"] == "1" for node in cluster.serving)
+
+    with simulated_cluster() as cluster:
+        primary, node, _ = cluster.nodes
+        proxy = Proxy(node)
+        client = Client(proxy.address)
+        client.send("XREAD", "BLOCK", "0", "STREAMS", "stream", "$")
+        cluster.eventually(is_blocked, "it blocks")
+
+        with proxy.suspended():
+            node.crash()
+            primary.call("XADD", "stream", "1-1", "field", "meanwhile")
+        cluster.eventually(lambda: has_input(client) or is_blocked(), "the proxy moves")
+        primary.call("XADD", "stream", "2-1", "field", "afterwards")
+
+        assert "meanwhile" in str(client.read())

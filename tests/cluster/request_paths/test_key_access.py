@@ -1,0 +1,140 @@
+"""Key access (LRU/LFU) is tracked alike on each request path, and known at each node.
+
+Nodes sample and exchange accesses on timers, so these tests run on the simulator: one run for each rule.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from functools import cache, partial
+
+import pytest
+
+from kvstore.settings.address import Address
+from tests.cluster.request_paths.nodes import FLAGS, Nodes, fresh, soon
+from tests.cluster.request_paths.paths import (
+    LIBRARY,
+    PRIMARY,
+    PROXY_PATHS,
+    REQUEST_PATHS,
+    BasicPath,
+)
+from tests.simulated.whole_system.cluster import HTTP_PORT, Cluster
+from tests.simulated.whole_system.proxy_process import SimulatedProxy
+from tests.simulated.whole_system.simulated import Simulator, simulator  # noqa: F401
+from tests.support.processes.cluster import RespConnection
+from tests.support.simulated_cells import failure_of, report
+
+pytestmark = pytest.mark.proof
+
+PATHS = {f"{kind.__name__}-{role}": (kind, role) for kind, role in (*REQUEST_PATHS, *PROXY_PATHS)}
+UNUSED_KEY = "own:unused"
+
+
+class SimulatedNodes(Nodes):
+    """They run until the simulation ends."""
+
+    proxy_type = SimulatedProxy
+
+    def __init__(self) -> None:
+        cluster = Cluster.found(*FLAGS, f"--http-port={HTTP_PORT}")
+        self.primary, self.secondary = cluster.primary().name, cluster.secondaries()[0].name
+        self._nodes = {node.name: node for node in cluster.nodes}
+        self._operators = {node.name: RespConnection(node.address) for node in cluster.nodes}
+        self._proxies, self._closing = {}, ExitStack()
+
+    def address(self, node_id: str) -> Address:
+        return Address(*self._nodes[node_id].address)
+
+    def http_address(self, node_id: str) -> Address:
+        return Address(self._nodes[node_id].host, HTTP_PORT)
+
+
+def frequency_of(nodes: Nodes, key: str, at: str = "") -> int:
+    return nodes.ask("OBJECT", "FREQ", key, at=at)
+
+
+def idle_time_of_a_key_is_reported_on_this_path(nodes: Nodes, request_path: BasicPath) -> None:
+    """Asking for the idle time is no access to the key.
+
+    A secondary forwards some paths to the primary, and each of the two has sampled the time of the
+    write for itself.
+    """
+    args = "OBJECT", "IDLETIME", UNUSED_KEY
+
+    def idle_s_alone() -> list[int]:
+        return [nodes.ask(*args, at=each) for each in {request_path.node_id, nodes.primary}]
+
+    soon(lambda: min(idle_s_alone()) > 0, "time goes by")
+    assert 0 < min(idle_s_alone()) <= request_path.execute(*args) <= max(idle_s_alone())
+
+
+def key_that_is_read_on_this_path_is_in_use_at_each_node(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Where accesses are counted, one more shows without a wait."""
+    with nodes.setting("maxmemory-policy", "allkeys-lfu"):
+        key = fresh()
+
+        def frequencies() -> set[int]:
+            return {frequency_of(nodes, key, node_id) for node_id in nodes.node_ids}
+
+        request_path.fill(key)
+        before = frequency_of(nodes, key)
+        request_path.execute(*request_path.reading(key))
+        soon(lambda: min(frequencies()) > before, "all nodes know it")
+        assert len(frequencies()) == 1
+
+
+def key_that_is_read_after_no_touch_is_not_in_use(nodes: Nodes, request_path: BasicPath) -> None:
+    """TOUCH alone says that a key is in use, as in Redis."""
+    with nodes.setting("maxmemory-policy", "allkeys-lfu"):
+        key, other = fresh(), fresh()
+        request_path.fill(key)
+        request_path.fill(other)
+        before = frequency_of(nodes, key)
+
+        assert request_path.ask("CLIENT", "NO-TOUCH", "ON") == "OK"
+        request_path.execute(*request_path.reading(key))
+        request_path.execute("TOUCH", other)
+
+        soon(lambda: nodes.ask("OBJECT", "FREQ", other) > before, "it is touched")
+        assert frequency_of(nodes, key) == before
+
+
+RULES = {
+    "idle time": idle_time_of_a_key_is_reported_on_this_path,
+    "read": key_that_is_read_on_this_path_is_in_use_at_each_node,
+    "no touch": key_that_is_read_after_no_touch_is_not_in_use,
+}
+
+
+def paths_for(rule: str) -> list[str]:
+    return [
+        name
+        for name, (kind, _) in PATHS.items()
+        if not (rule == "no touch" and "CLIENT NO-TOUCH ON" in kind.lacks)
+    ]
+
+
+def play(rule: str) -> dict[str, str]:
+    """In the simulation: check a rule on each path. Returns what ``failure_of`` says of each."""
+    nodes = SimulatedNodes()
+    nodes.ask("FUNCTION", "LOAD", LIBRARY)
+    nodes.ask("SET", UNUSED_KEY, "1")
+
+    def check(kind: type[BasicPath], role: str) -> None:
+        with closing(kind(nodes, nodes.primary if role == PRIMARY else nodes.secondary)) as path:
+            RULES[rule](nodes, path)
+
+    return {name: failure_of(partial(check, *PATHS[name])) for name in paths_for(rule)}
+
+
+@pytest.fixture(scope="module")
+def failures(simulator: Simulator):  # noqa: F811
+    return cache(partial(simulator.run, play))
+
+
+@pytest.mark.parametrize(("rule", "path"), [(r, path) for r in RULES for path in paths_for(r)])
+def test_key_access_is_tracked_on_this_path(failures, rule: str, path: str) -> None:
+    report(failures(rule)[path])

@@ -1,0 +1,111 @@
+"""What a user may do, on each request path."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.errors import KVError
+from tests.cluster.request_paths.nodes import Nodes, fresh
+from tests.cluster.request_paths.paths import OpenPath, Script
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+SAMPLE_EVERY = 1  # CI tries these rules on every path: see conftest.py
+
+
+def test_key_that_is_not_the_users_is_neither_written_nor_read(
+    nodes: Nodes, open_path: OpenPath
+) -> None:
+    request_path = open_path(user=nodes.new_user())
+    written, read = fresh("other"), fresh("other")
+    request_path.feed(written)
+    request_path.fill(read)
+
+    assert isinstance(request_path.execute(*request_path.writing(written)), KVError)
+    assert isinstance(request_path.execute(*request_path.reading(read)), KVError)
+    assert not nodes.exists(written)
+    assert not isinstance(request_path.write(fresh()), KVError)
+
+
+def test_key_that_the_user_may_only_read_is_read_but_not_by_a_script(
+    nodes: Nodes, open_path: OpenPath
+) -> None:
+    """Who names a key for a script needs the right to write it, as in Redis."""
+    request_path = open_path(user=nodes.new_user("%R~shown:*"))
+    key = fresh("shown")
+
+    assert isinstance(request_path.read(key), KVError) == isinstance(request_path, Script)
+
+
+def test_key_that_the_user_may_only_read_is_not_written(nodes: Nodes, open_path: OpenPath) -> None:
+    request_path = open_path(user=nodes.new_user("%R~shown:*"))
+    key = fresh("shown")
+    request_path.feed(key)
+
+    assert isinstance(request_path.execute(*request_path.writing(key)), KVError)
+    assert not nodes.exists(key)
+
+
+def test_command_that_the_user_may_not_use_is_not_done(nodes: Nodes, open_path: OpenPath) -> None:
+    kind = type(open_path())
+    request_path, key = open_path(user=nodes.new_user(f"-{kind.writes}")), fresh()
+    request_path.feed(key)
+
+    assert isinstance(request_path.execute(*request_path.writing(key)), KVError)
+    assert not nodes.exists(key)
+
+
+def test_refusal_is_in_the_acl_log(nodes: Nodes, open_path: OpenPath) -> None:
+    user = nodes.new_user()
+    request_path, key = open_path(user=user), fresh("other")
+    request_path.feed(key)
+    request_path.execute(*request_path.writing(key))
+
+    logs = [nodes.ask("ACL", "LOG", at=node_id) for node_id in nodes.node_ids]
+    assert f"b'{user}'" in str(logs)
+
+
+CHANGES = {
+    "may no longer use the command": ("SETUSER", "-@all"),
+    "may no longer use the key": ("SETUSER", "resetkeys"),
+    "was deleted": ("DELUSER",),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_user_who_is_changed_at_the_last_moment_neither_writes_nor_reads(
+    nodes: Nodes, open_path: OpenPath, change: tuple[str, ...]
+) -> None:
+    """A request may be queued then, or wait."""
+    what, *rules = change
+    for is_write in (True, False):
+        user, key = nodes.new_user(), fresh()
+        request_path = open_path(user=user)
+        give = request_path.feed if is_write else request_path.fill
+
+        def change_user() -> None:
+            nodes.ask("ACL", what, user, *rules)  # noqa: B023
+            give(key)  # noqa: B023
+
+        args = request_path.writing(key) if is_write else request_path.reading(key)
+        assert isinstance(request_path.execute(*args, meanwhile=change_user), KVError)
+        assert not (is_write and nodes.exists(key))
+
+
+def test_user_who_is_changed_does_not_read_at_a_node_that_has_yet_to_hear_of_it(
+    nodes: Nodes, open_path: OpenPath
+) -> None:
+    for _ in range(3):  # it is a race, which not every try wins
+        user, key = nodes.new_user(), fresh()
+        request_path = open_path(user=user)
+        request_path.fill(key)
+        request_path.begin(*request_path.reading(key))
+        nodes.cluster.suspend(nodes.secondary)
+        try:
+            nodes.ask("ACL", "SETUSER", user, "resetkeys")
+            request_path.fill(key, "secret")
+            request_path.send_rest()
+        finally:
+            nodes.cluster.resume(nodes.secondary)
+
+        assert isinstance(request_path.reply(), KVError)

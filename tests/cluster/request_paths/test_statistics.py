@@ -1,0 +1,186 @@
+"""What operators see of a request: in INFO, in the slow log, and in /metrics."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from kvstore.errors import KVError
+from tests.cluster.request_paths.nodes import Nodes, fresh, soon
+from tests.cluster.request_paths.paths import BasicPath, OpenPath, PlainText
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+def assert_grows_by(
+    wanted: Counter[Any], read: Callable[[], Counter[Any]], before: Counter[Any]
+) -> None:
+    """Wait until the counters have grown that much, and fail if one has grown more."""
+    soon(lambda: wanted <= read() - before, f"{wanted} more than {before}")
+    after = read()
+    assert {name: after[name] - before[name] for name in wanted} == dict(wanted)
+
+
+def test_calls_are_counted_by_command(nodes: Nodes, request_path: BasicPath) -> None:
+    """Redis also counts what a script or a transaction calls."""
+    key = fresh()
+    wanted = Counter(
+        {(name, "calls"): n for name, n in request_path.counted(request_path.writing(key)).items()}
+    )
+    before = nodes.calls()
+    request_path.write(key)
+
+    assert_grows_by(wanted, nodes.calls, before)
+
+
+def test_top_has_the_calls_time_key_and_phases_of_a_write(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Keys and phases are sampled, so the write is repeated until they show."""
+    key = fresh()
+    names = {*request_path.counted(request_path.writing(key))}
+    nodes.ask("CONFIG", "RESETSTAT")
+
+    def is_shown() -> bool:
+        for _ in range(5):
+            request_path.write(key)
+        report = json.loads(nodes.ask("TOP", at=nodes.secondary))
+        return (
+            names <= {row["name"] for row in report["commands"] if row["calls"]}
+            and any(row["time_ms"] for row in report["commands"] if row["name"] in names)
+            and any(row["key"] == key for row in report["hot_keys"])
+            and report["writes"] is not None
+        )
+
+    soon(is_shown, f"{names} and {key} are in TOP")
+
+
+def test_refused_and_failed_calls_are_counted_by_command(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    key = fresh()
+    nodes.ask("HSET", key, "field", "value")
+    # In plain text, GET shows collections too.
+    args = ("LLEN", key) if isinstance(request_path, PlainText) else request_path.reading(key)
+    before, stats = nodes.calls(), nodes.stats()
+    assert isinstance(request_path.execute(args[0]), KVError)
+    assert "the wrong kind of value" in str(request_path.execute(*args))
+
+    wanted = Counter({(args[0], "rejected_calls"): 1, (args[0], "failed_calls"): 1})
+    assert_grows_by(wanted, nodes.calls, before)
+    assert_grows_by(Counter(errorstat_WRONGTYPE=1), nodes.stats, stats)
+    soon(lambda: (nodes.stats() - stats)["total_error_replies"] >= 2, "both errors are counted")
+
+
+def test_read_that_finds_something_is_a_hit(nodes: Nodes, request_path: BasicPath) -> None:
+    key = fresh()
+    request_path.fill(key)
+    nodes.ask("DEL", "own:other")  # another path may have left another type
+    request_path.fill("own:other")
+    before = nodes.lookups()
+    request_path.execute(*request_path.reading(key))
+
+    hits = request_path.counted(request_path.reading(key))[request_path.reads]
+    assert_grows_by(Counter(hits=hits, misses=0), nodes.lookups, before)
+
+
+def test_lookup_by_any_reading_command_is_a_hit_or_a_miss(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    key = fresh()
+    nodes.ask("HSET", key, "field", "value")
+    nodes.ask("SET", "own:other", "1")  # some paths read it too
+    before = nodes.lookups()
+    request_path.execute("HLEN", key)
+    request_path.execute("HLEN", fresh())
+
+    other_hits = 2 * request_path.counted(("HLEN", key))["GET"]
+    assert_grows_by(Counter(hits=1 + other_hits, misses=1), nodes.lookups, before)
+
+
+def test_request_is_counted_and_timed_for_prometheus(nodes: Nodes, request_path: BasicPath) -> None:
+    key, other = fresh(), fresh()
+    request_path.feed(key)
+    request_path.fill(other)
+    before = nodes.metrics()
+    request_path.execute(*request_path.writing(key))
+    request_path.execute(*request_path.reading(other))
+
+    for name in (
+        f'kv_requests_total{{command="{request_path.writes.lower()}",result="ok"}}',
+        f'kv_requests_total{{command="{request_path.reads.lower()}",result="ok"}}',
+        'kv_request_duration_seconds_count{kind="write"}',
+        'kv_request_duration_seconds_count{kind="read"}',
+    ):
+        at = [f"{node_id} {name}" for node_id in nodes.node_ids]
+
+        def grows(at: list[str] = at) -> bool:
+            now = nodes.metrics()
+            return any(now.get(each, 0) > before.get(each, 0) for each in at)
+
+        soon(grows, f"{name} grows")
+
+
+def test_counters_for_prometheus_when_a_request_fails_then_none_falls(
+    nodes: Nodes, open_path: OpenPath
+) -> None:
+    """Prometheus would take that for a restart."""
+    user, key = nodes.new_user(), fresh()
+    request_path = open_path(user=user)
+    request_path.write(fresh())
+    before: dict[str, float] = {}
+
+    def forbid() -> None:
+        before.update(nodes.metrics())
+        nodes.ask("ACL", "SETUSER", user, "resetkeys")
+        request_path.feed(key)
+
+    assert isinstance(request_path.execute(*request_path.writing(key), meanwhile=forbid), KVError)
+    assert isinstance(request_path.execute(*request_path.writing(key)), KVError)
+    after = nodes.metrics()
+    assert {name: after.get(name) for name, value in before.items() if after[name] < value} == {}
+
+
+# ---- SLOWLOG -------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def long_list(nodes: Nodes) -> str:
+    """A list in which a search takes a while on any machine."""
+    if not nodes.exists("own:long"):
+        for _ in range(4):
+            nodes.ask("RPUSH", "own:long", *map(str, range(30_000)))
+    return "own:long"
+
+
+def slow_requests(nodes: Nodes) -> Iterator[str]:
+    for node_id in nodes.node_ids:
+        for row in nodes.ask("SLOWLOG", "GET", "-1", at=node_id):
+            yield b" ".join(row[3]).decode(errors="replace")
+
+
+@pytest.mark.parametrize("args", [("LPOS", "none"), ("LREM", "0", "none")])
+def test_slow_request_is_in_the_slow_log_by_its_own_name(
+    nodes: Nodes, request_path: BasicPath, long_list: str, args: tuple[str, ...]
+) -> None:
+    name, *rest = args
+    nodes.everywhere("SLOWLOG", "RESET")
+    with nodes.setting("slowlog-log-slower-than", "200"):
+        request_path.execute(name, long_list, *rest)
+
+        logged = request_path.logged((name, long_list))
+        soon(lambda: any(r.startswith(logged) for r in slow_requests(nodes)), logged)
+
+
+def test_write_is_in_the_slow_log_as_it_was_sent(nodes: Nodes, request_path: BasicPath) -> None:
+    key = fresh()
+    nodes.everywhere("SLOWLOG", "RESET")
+    with nodes.setting("slowlog-log-slower-than", "0"):
+        request_path.write(key)
+
+        logged = request_path.logged(request_path.writing(key))
+        soon(lambda: any(r.startswith(logged) for r in slow_requests(nodes)), logged)

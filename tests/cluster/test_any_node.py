@@ -1,0 +1,154 @@
+"""RESP clients at any node: they need not know the primary."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import ExitStack
+
+import pytest
+
+from kvstore.errors import KVError, NotPrimaryError
+from tests.support.processes.cluster import Cluster, eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def test_client_at_any_node_reads_and_writes(trio: Cluster) -> None:
+    """What one has written, the next one reads at once, wherever it is."""
+    with ExitStack() as stack:
+        clients = [stack.enter_context(trio.resp(node_id)) for node_id in trio.node_ids]
+        for count, client in enumerate(clients * 3, 1):
+            assert client.ask("INCR", "n") == count
+            assert [other.ask("GET", "n") for other in clients] == [b"%d" % count] * 3
+
+
+def test_transaction_at_a_secondary_when_a_watched_key_changes_then_nothing_is_done(
+    trio: Cluster,
+) -> None:
+    first, second = trio.secondaries()
+    with trio.resp(first) as one, trio.resp(second) as other:
+        for changes, reply in ((True, None), (False, ["OK", b"mine"])):
+            one.ask("WATCH", "k")
+            if changes:
+                other.ask("SET", "k", "theirs")
+            one.ask("MULTI")
+            assert one.ask("SET", "k", "mine") == "QUEUED"
+            assert one.ask("GET", "k") == "QUEUED"
+            assert one.ask("EXEC") == reply
+
+
+def test_key_at_a_secondary_when_it_expires_then_after_its_time(trio: Cluster) -> None:
+    """The primary says what time it is, however long nobody has written."""
+    with trio.resp(trio.secondaries()[0]) as client:
+        client.ask("SET", "k", "v", "PX", "100000")
+        assert 90_000 < int(str(client.ask("PTTL", "k"))) <= 100_000
+
+
+def test_pause_at_one_node_holds_the_writes_of_all(trio: Cluster) -> None:
+    here, there, _ = trio.node_ids
+    with trio.resp(here) as operator, trio.resp(there) as writer, trio.resp(there) as reader:
+        operator.ask("CLIENT", "PAUSE", "100000", "WRITE")
+
+        def is_held() -> bool:
+            writer.send("INCR", "held")  # the first ones may come before the news
+            return " flags=b " in str(reader.ask("CLIENT", "LIST"))
+
+        trio.eventually(is_held, "its writes wait")
+        held = reader.ask("GET", "held")
+        operator.ask("CLIENT", "UNPAUSE")
+        done = int(held) if isinstance(held, bytes) else 0
+        assert done + 1 in itertools.islice(writer.replies(), done + 1)
+
+
+def test_wait_at_a_secondary_counts_all_voters_that_hold_its_write(trio: Cluster) -> None:
+    with trio.resp(trio.secondaries()[0]) as client:
+        client.ask("SET", "k", "v")
+        assert client.ask("WAIT", "1", "0") == 1
+        assert client.ask("WAIT", "2", "0") == 2
+        assert client.ask("WAIT", "3", "10") == 2
+
+
+def test_script_at_a_secondary_runs_once_and_its_client_gets_the_reply(trio: Cluster) -> None:
+    code = "redis.call('INCR', KEYS[1]) return {ARGV[1], redis.call('GET', KEYS[1])}"
+    for count, node_id in enumerate(trio.secondaries(), 1):
+        with trio.resp(node_id) as client:
+            assert client.ask("EVAL", code, "1", "scripted", "a") == [b"a", b"%d" % count]
+            assert client.ask("GET", "scripted") == b"%d" % count
+            sha = client.ask("SCRIPT", "LOAD", "return redis.call('GET', 'scripted')")
+            assert isinstance(sha, bytes)
+            assert client.ask("EVALSHA", sha, "0") == b"%d" % count
+            assert isinstance(client.ask("EVAL", "return nothing.at_all", "0"), KVError)
+            assert client.ask("MULTI") == "OK"
+            client.ask("EVALSHA", sha, "0")
+            client.ask("SET", "other", "x")
+            assert client.ask("EXEC") == [b"%d" % count, "OK"]
+
+
+def test_script_at_a_secondary_when_it_is_killed_at_another_then_it_ends(trio: Cluster) -> None:
+    one, other = trio.secondaries()
+    with trio.resp(one) as client, trio.resp(other) as operator:
+        assert "No scripts in execution" in str(operator.ask("SCRIPT", "KILL"))
+        client.send("EVAL", "while true do end", "0")
+        eventually(lambda: operator.ask("SCRIPT", "KILL") == "OK", "it takes long")
+        assert "killed by user" in str(next(client.replies()))
+
+
+def test_function_that_was_loaded_at_a_secondary_then_all_nodes_call_it(trio: Cluster) -> None:
+    code = (
+        "#!lua name=counting\n"
+        "redis.register_function('count', function(keys) return redis.call('INCR', keys[1]) end)"
+    )
+    first, second = trio.secondaries()
+    with trio.resp(first) as client:
+        assert client.ask("FUNCTION", "LOAD", code) == b"counting"
+        assert isinstance(client.ask("FUNCTION", "LOAD", code), KVError)
+    for count, node_id in enumerate((first, second, trio.primary()), 1):
+        with trio.resp(node_id) as client:
+            assert client.ask("FCALL", "count", "1", "called") == count
+            assert client.ask("GET", "called") == b"%d" % count
+
+
+def test_script_at_a_secondary_when_it_says_that_it_is_unknown_then_is_not_sent_again(
+    trio: Cluster,
+) -> None:
+    code = "redis.call('INCR', KEYS[1]) return redis.error_reply('NOSCRIPT of mine')"
+    with trio.resp(trio.secondaries()[0]) as client:
+        sha = client.ask("SCRIPT", "LOAD", code)
+        assert isinstance(sha, bytes)
+        for count in (1, 2):
+            assert "of mine" in str(client.ask("EVALSHA", sha, "1", "sent"))
+            assert client.ask("GET", "sent") == b"%d" % count
+
+
+def test_text_protocol_when_used_at_a_secondary_then_is_refused(trio: Cluster) -> None:
+    """As the user wanted it: only the primary answers."""
+    for node_id in trio.secondaries():
+        for line in ("SET k v", "GET k"):
+            assert trio.ask(node_id, line)["code"] == "NOT_PRIMARY"
+
+
+def test_client_when_it_gave_up_while_the_primary_was_paused_then_its_write_is_not_executed(
+    trio: Cluster,
+) -> None:
+    """It has asked again meanwhile, or will."""
+    primary = trio.primary()
+    there = trio.others(primary)[0]
+    trio.suspend(primary)
+    with trio.resp(there) as impatient:
+        impatient.send("INCR", "given up")
+    trio.primary(among=trio.others(primary))
+
+    with trio.resp(there) as client:
+        assert client.ask("INCR", "given up") == 1
+
+
+def test_secondaries_when_set_to_refuse_then_redis_clients_are_sent_to_the_primary(
+    refusing_trio: Cluster,
+) -> None:
+    primary = refusing_trio.primary()
+    for node_id in refusing_trio.others(primary):
+        with refusing_trio.resp(node_id) as connection:
+            for request in (("SET", "k", "v"), ("GET", "k")):
+                reply = connection.ask(*request)
+                assert isinstance(reply, NotPrimaryError)
+                assert (reply.host, reply.port) == refusing_trio.address(primary)

@@ -1,0 +1,184 @@
+"""Keys migrate to and from other servers, whatever their version.
+
+OTHER_SERVERS has the paths of some more programs than those that are installed, with a colon
+between them.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import redis
+
+from kvstore.data.dump import decode_dump, encode_dump, with_trailer
+from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    RdbValue,
+    canonical_form,
+    strip_field_expiries,
+)
+from kvstore.manager.migration.redis_connection import RedisConnection
+from kvstore.text.progress_reports import ManagerError
+from tests.compatibility.redis_files.make_dumps import (
+    COMMANDS,
+    ELSEWHERE,
+    ENDING,
+    EXPIRY_MS,
+    LIBRARY,
+    PRODUCERS,
+    expected,
+    fill,
+    running,
+)
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.rdb_values import VALUES
+
+PROGRAMS: Final = [
+    *filter(None, map(shutil.which, ("redis-server", "valkey-server"))),
+    *filter(None, os.environ.get("OTHER_SERVERS", "").split(os.pathsep)),
+]
+pytestmark = [
+    *(pytest.mark.cluster, pytest.mark.proof),
+    pytest.mark.skipif(not PROGRAMS, reason="no other server is installed"),
+]
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[Cluster]:
+    with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def here(single: Cluster) -> Any:
+    """A client of this store, which is empty."""
+    client: Any = redis.Redis(port=single.address("node1").port)
+    client.execute_command("HANDOVER", "RETURN")
+    client.flushall()
+    client.function_flush()
+    return client
+
+
+@pytest.fixture(params=PROGRAMS)
+def other(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[RedisConnection]:
+    monkeypatch.chdir(tmp_path)
+    with running(request.param, tmp_path) as server:
+        yield server
+
+
+def contents_of(client: Any) -> dict[bytes, RdbValue]:
+    """All keys but those of which nobody knows when they were written."""
+    return {
+        key: canonical_form(decode_dump(client.dump(key)))
+        for key in client.scan_iter()
+        if key != PRODUCERS
+    }
+
+
+def kept(found: dict[bytes, RdbValue | str]) -> dict[bytes, RdbValue]:
+    """What comes of all that the server has."""
+    return {key: canonical_form(each) for key, each in found.items() if not isinstance(each, str)}
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_import_from_another_server_brings_all_supported_keys(
+    single: Cluster, here: Any, other: RedisConnection, tmp_path: Path, is_file: bool
+) -> None:
+    """The others are named, with their types."""
+    found = fill(other)
+    output: list[str] = []
+    source = f"redis://{other.address}"
+    if is_file:
+        other.ask("SAVE")
+        source = str(tmp_path / "dump.rdb")
+
+    try:
+        single.manager.import_from_redis(source, output.append)
+    except ManagerError as error:
+        output.append(str(error))
+
+    text = "\n".join(output)
+    assert contents_of(here) == kept(found)
+    assert here.pexpiretime(ENDING) == pytest.approx(EXPIRY_MS, abs=1000)
+    assert here.fcall("one", 0) == 1
+    assert redis.Redis(port=single.address("node1").port, db=3).get(ELSEWHERE) == b"x"
+    assert text.count("XADD knows no IDMP here") == here.exists(PRODUCERS)
+    for key, why in found.items():
+        if isinstance(why, str):
+            assert why in text and key.decode() in text
+
+
+def fill_here(here: Any) -> dict[bytes, RdbValue]:
+    """All values that this store can have."""
+    contents = kept(expected(COMMANDS))
+    for key, content in contents.items():
+        if isinstance(content, bytes):
+            here.set(key, content)
+        else:
+            here.restore(key, 0, encode_dump(content))
+    here.function_load(LIBRARY)
+    return contents
+
+
+def test_migration_to_another_server_brings_all_there_and_back(
+    single: Cluster, here: Any, other: RedisConnection
+) -> None:
+    contents = fill_here(here)
+    if not other.has_command("HPEXPIREAT"):
+        contents = {
+            key: each for key, each in contents.items() if not isinstance(each, ExpiringHashValue)
+        }
+        here.delete(*here.keys("fields that expire*"))
+    there: Any = redis.Redis(port=other.address.port)
+    output: list[str] = []
+
+    single.manager.move(f"redis://{other.address}", output.append)
+
+    assert contents_of(there) == contents
+    assert there.fcall("one", 0) == 1
+    if other.has_command("ARSET"):
+        there.execute_command("ARSET", "array", 0, "x")
+        with pytest.raises(ManagerError, match="written to since, such as 'array'"):
+            single.manager.move_back(f"redis://{other.address}", output.append)
+        there.delete("array")
+    single.manager.move_back(f"redis://{other.address}", output.append)
+    assert contents_of(here) == contents
+
+
+def test_another_server_as_a_replica_has_all(
+    single: Cluster, here: Any, other: RedisConnection
+) -> None:
+    """Whether fields expire there depends on its version. It need not know the dumps that come here."""
+    contents = fill_here(here)
+    there: Any = redis.Redis(port=other.address.port)
+
+    there.replicaof("127.0.0.1", single.address("node1").port)
+    eventually(lambda: there.dbsize() == len(contents), "the replica has a copy")
+    new_dump = next(data for data in VALUES if data[0] == 27)
+    here.restore("later", 0, with_trailer(new_dump))
+    eventually(lambda: there.exists("later"), "the replica follows")
+
+    contents[b"later"] = VALUES[new_dump]
+    kept_of = (lambda each: each) if other.has_command("HGETEX") else strip_field_expiries
+    assert contents_of(there) == {
+        key: canonical_form(kept_of(each)) for key, each in contents.items()
+    }
+
+
+def test_migrate_from_another_server_brings_a_key_of_any_type(
+    single: Cluster, here: Any, other: RedisConnection
+) -> None:
+    found = kept(fill(other))
+    port = single.address("node1").port
+
+    for key in found:
+        assert other.ask("MIGRATE", "127.0.0.1", port, key.decode(), 0, 5000, "COPY") == "OK"
+
+    assert contents_of(here) == found

@@ -1,0 +1,138 @@
+"""This store and Redis 7.0.15 give the same answers, byte for byte."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+from redis import Redis
+
+from tests.compatibility.redis_replies import newer
+from tests.compatibility.redis_replies.comparison import (
+    INTENDED_DIFFERENCES,
+    first_difference,
+    shrink,
+)
+from tests.compatibility.redis_replies.histories import History, Request, chosen
+from tests.compatibility.redis_replies.runner import compare, random_histories, recorded
+from tests.compatibility.redis_replies.servers import Address, our_server, play, redis_server
+from tests.support.program import ROOT
+from tests.support.sampling import sample
+
+PARTS = 5  # of a recording; CI runs one
+in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
+needs_redis = pytest.mark.skipif(
+    not shutil.which("redis-server"), reason="redis-server is not installed: see the recording"
+)
+
+
+@pytest.fixture
+def ours(tmp_path: Path) -> Iterator[Address]:
+    with our_server(tmp_path) as address:
+        yield address
+
+
+@pytest.fixture
+def redis(tmp_path: Path) -> Iterator[Address]:
+    with redis_server(tmp_path) as address:
+        yield address
+
+
+def show(differences: Iterable[object]) -> str:
+    return "\n\n".join(map(str, differences))
+
+
+@pytest.mark.proof
+@in_parts
+def test_answers_are_those_that_redis_gave_when_it_was_asked(ours: Address, part: int) -> None:
+    """Tens of thousands of requests, on any machine."""
+    count = 0
+    differences = []
+    for history, theirs in [*recorded()][part::PARTS]:
+        count += len(theirs)
+        if difference := first_difference(history, play(history, ours), theirs):
+            differences.append(difference)
+
+    assert not differences, show(differences[:5])
+    assert count > 20_000 / PARTS
+
+
+@pytest.mark.slow
+@in_parts
+def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address, part: int) -> None:
+    recording = [*zip(newer.RECORDED_SEEDS, newer.recorded(), strict=True)]
+    differences = [
+        newer.difference(seed, newer.replies(seed, ours), theirs)
+        for seed, theirs in recording[part::PARTS]
+    ]
+
+    assert not any(differences), show(filter(None, differences))
+
+
+@pytest.mark.slow
+def test_recording_has_all_chosen_requests() -> None:
+    """If this fails: ``python -m tests.compatibility.redis_replies --record``."""
+    titles = {history.title: history for history, _ in recorded()}
+
+    assert [history.title for history in chosen() if titles.get(history.title) != history] == []
+
+
+def assert_same_replies(histories: Iterable[History], ours: Address, redis: Address) -> None:
+    differences = (compare(history, ours, redis) for history in histories)
+
+    found = [difference for difference in differences if difference]
+    assert not found, show(found[:5])
+
+
+@needs_redis
+@pytest.mark.proof
+def test_replies_to_chosen_requests_are_those_of_redis(ours: Address, redis: Address) -> None:
+    assert_same_replies(chosen(), ours, redis)
+
+
+@needs_redis
+@pytest.mark.proof
+@pytest.mark.parametrize("first", sample(range(10_000, 10_510, 30), every=17, offset=6))
+def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
+    """These requests follow from the command table as it is now."""
+    assert_same_replies(random_histories(range(first, first + 30)), ours, redis)
+
+
+@needs_redis
+@pytest.mark.slow
+def test_each_setting_of_redis_is_answered(ours: Address, redis: Address) -> None:
+    """Some tools end if a name that they ask for is missing."""
+    here, there = ({*Redis(*address).config_get("*")} for address in (ours, redis))
+
+    assert there - here == set()
+
+
+def test_intended_differences_are_those_of_the_docs() -> None:
+    page = (ROOT / "docs/FROM_REDIS.md").read_text()
+    section = page.partition("\n## Differences from Redis\n")[2].partition("\n## ")[0]
+
+    assert re.findall(r"^- \*\*(.+?)\.\*\*", section, re.MULTILINE) == list(INTENDED_DIFFERENCES)
+
+
+# ---- The test itself -----------------------------------------------------------------------------
+
+
+def test_difference_when_shrunk_then_only_the_necessary_requests_are_left() -> None:
+    """Here a server that forgets the third key."""
+    requests = [Request(0, "SET", b"%d" % number) for number in range(100)]
+
+    def differing(history: History) -> object:
+        sent = [request.data for request in history.requests]
+        theirs = [b"ok"] * len(sent)
+        ours = [b"ok"] * len(sent)
+        if b"3" in sent and b"70" in sent[sent.index(b"3") :]:
+            ours[sent.index(b"70")] = b"gone"
+        return first_difference(history, ours, theirs)
+
+    history = History("", (2, 2), requests)
+    found = shrink(differing(history), differing)  # type: ignore[arg-type]
+
+    assert [request.data for request in found.history.requests] == [b"3", b"70"]

@@ -1,0 +1,444 @@
+"""Programs, scripts and data from earlier versions of this repository still work.
+
+``offered.txt`` lists what users were offered. The data directories beside it were written by the
+commits in their names: ``make_data.py`` made them, and shows what is in them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import inspect
+import json
+import re
+import shlex
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import reduce
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, NamedTuple, cast
+from urllib.request import urlopen
+
+import pytest
+
+import cluster_manager
+import example_client
+from cluster_manager import ClusterManager
+from kvstore.client.login import Login
+from kvstore.commands.registry import COMMANDS
+from kvstore.health.codes import Code
+from kvstore.manager.ports import find_free_ports
+from kvstore.persistence.state_schema import cleared_databases
+from kvstore.proxy import command_line as proxy_command_line
+from kvstore.settings.address import Address
+from kvstore.settings.config import ConfigError
+from kvstore.settings.parsing import parse_settings
+from tests.compatibility.releases.data_directories import COMMITS, unpack
+from tests.compatibility.releases.make_data import BACKUP, PORT, SCRIPT
+from tests.raft.support.released import sampled
+from tests.support.processes.cluster import (
+    SHORT_TIMERS,
+    Cluster,
+    LineConnection,
+    RespConnection,
+    ask,
+)
+from tests.support.program import ROOT
+
+HERE: Final = Path(__file__).parent
+# The data of 0.12.0 has all that is in those of 0.9.0 to 0.11.0.
+SAMPLED_COMMITS: Final = sampled(COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047"})
+
+
+class Offer(NamedTuple):
+    """A row of the list."""
+
+    since: str
+    kind: str
+    what: str
+
+
+OFFERS: Final = [
+    Offer(*line.split(maxsplit=2))
+    for line in (HERE / "offered.txt").read_text().splitlines()
+    if line and not line.startswith("#")
+]
+
+
+def gone(kind: str, is_there: Callable[[str], bool]) -> list[Offer]:
+    """The rows of this kind that do not hold any more."""
+    rows = [offer for offer in OFFERS if offer.kind == kind]
+    assert rows
+    return [offer for offer in rows if not is_there(offer.what)]
+
+
+# ---- What needs no server ----------------------------------------------------------------------
+
+
+def find(path: str) -> Any:
+    """What has this name: a module, or something in one. None if there is nothing."""
+    module, *names = path.split(".")
+    while (
+        names and (ROOT / module.replace(".", "/")).is_dir() and find_spec(f"{module}.{names[0]}")
+    ):
+        module = f"{module}.{names.pop(0)}"
+    try:
+        return reduce(getattr, names, importlib.import_module(module))
+    except (ImportError, AttributeError):
+        return None
+
+
+def can_be_called(what: str) -> bool:
+    """With all arguments by place, or by name, and without those that may be left out.
+
+    The order counts too.
+    """
+    path, _, text = what.removesuffix(")").partition("(")
+    function = find(path)
+    if function is None:
+        return False
+    args = [arg for arg in text.split(", ") if arg]
+    split = next((at for at, arg in enumerate(args) if arg.startswith("*")), len(args))
+    by_position, by_name = args[:split], [arg for arg in args[split:] if arg[0] != "*"]
+    is_method = inspect.isfunction(function) and "." in function.__qualname__
+    this = [None] * is_method
+    names = {arg.rstrip("="): None for arg in args if arg[0] != "*"}
+    signature = inspect.signature(function)
+    try:
+        signature.bind(*this, *by_position, **{arg.rstrip("="): None for arg in by_name})
+        required = {arg: None for arg in by_name if arg[-1] != "="}
+        signature.bind(*this, *[arg for arg in by_position if arg[-1] != "="], **required)
+        if split == len(args) or args[split] == "*":
+            signature.bind(*this, **names)
+    except TypeError:
+        return False
+    renamed = getattr(function, "old_keywords", {})
+    order = [renamed.get(name := arg.rstrip("="), name) for arg in by_position]
+    return list(signature.parameters)[len(this) :][: len(order)] == order
+
+
+def is_understood(command_line: str) -> bool:
+    """Whether the program takes these arguments. Nothing is started."""
+    program, *arguments = shlex.split(command_line)
+    try:
+        match program:
+            case "kv_store_server.py":
+                parse_settings(arguments, {})
+            case "cluster_manager.py":
+                cluster_manager._parse_args(arguments)
+            case "example_client.py":
+                example_client._parse_args(arguments)
+            case "kv-proxy":
+                proxy_command_line._parser().parse_args(arguments)
+    except (SystemExit, ConfigError):
+        return False
+    return True
+
+
+def is_known(args: str) -> bool:
+    """Whether there is a command of this name, with all these options."""
+    name, *options = args.split()
+    return name in COMMANDS and {*options} <= {*re.findall(r"\w+", COMMANDS[name].usage)}
+
+
+def test_names_that_were_offered_are_there() -> None:
+    assert not gone("name", lambda what: find(what) is not None)
+
+
+def test_calls_that_were_offered_work() -> None:
+    assert not gone("call", can_be_called)
+
+
+def test_settings_of_a_client_come_from_the_same_variables() -> None:
+    assert not gone(
+        "environment",
+        lambda name: Login.from_environment({name: "x"}) != Login.from_environment({}),
+    )
+
+
+@pytest.mark.slow
+def test_command_lines_that_were_offered_are_understood() -> None:
+    assert not gone("arguments", is_understood)
+
+
+def test_commands_that_were_offered_are_there() -> None:
+    assert not gone("command", is_known)
+
+
+def test_problem_codes_that_were_offered_are_there() -> None:
+    assert not gone("problems", lambda codes: {*codes.split()} <= {*map(str, Code)})
+
+
+def test_files_that_others_may_name_are_there() -> None:
+    assert not gone("page", lambda path: (ROOT / path).exists())
+
+
+def test_manual_shows_every_adr_that_was_offered_or_its_successor(capsys) -> None:
+    """Asking for a file's old name must show an ADR, not what a search for its words finds."""
+
+    def is_shown(path: str) -> bool:
+        status = cluster_manager.main(["manual", path])
+        return bool(re.match(r"# \d+\. ", capsys.readouterr().out)) and status == 0
+
+    assert not gone("adr", is_shown)
+
+
+# ---- On data of earlier versions ---------------------------------------------------------------
+
+
+@pytest.fixture(scope="module", params=SAMPLED_COMMITS)
+def earlier(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[str, Address]]:
+    """A commit, and a node of today's program on its data."""
+    data_dir = tmp_path_factory.mktemp(request.param)
+    unpack(request.param, data_dir)
+    record = data_dir / "cluster.json"
+    record.write_text(record.read_text().replace(str(PORT), str(find_free_ports(1)[0])))
+    manager = ClusterManager(base_port=None, data_dir=data_dir)
+    try:
+        manager.start(report=lambda _: None)
+        yield request.param, manager.addresses[0]
+    finally:
+        manager.stop(report=lambda _: None)
+
+
+@pytest.mark.cluster
+def test_data_of_an_earlier_version_opens(earlier: tuple[str, Address]) -> None:
+    """What was saved, and what was only in the log."""
+    _, address = earlier
+    values = {
+        "GET city": {"name": "Berlin", "rent": 19.90},
+        "STRLEN city": 34,
+        "GET umlaut": "Grüße!",
+        "GET behind": "the state",
+        "PEXPIRETIME late": 4102444800000,
+    }
+    with LineConnection(address) as connection:
+        assert {line: connection.ask(line)["value"] for line in values} == values
+        assert connection.ask("EXISTS brief deleted")["count"] == 0
+
+
+@pytest.mark.cluster
+def test_users_and_databases_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+    commit, address = earlier
+    if commit == "4b0cb43":
+        pytest.skip("it had neither")
+    with LineConnection(address) as connection:
+        connection.ask("SELECT 3")
+        assert connection.ask("GET capital")["value"] == "Paris"
+        connection.ask("SELECT 0")
+        assert connection.ask("AUTH ada lovelace")["status"] == "OK"
+        assert connection.ask("GET city")["status"] == "OK"
+        assert connection.ask("GET umlaut")["code"] == "AUTH"
+
+
+@pytest.mark.cluster
+def test_collections_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+    commit, address = earlier
+    if commit in ("4b0cb43", "e7266ee"):
+        pytest.skip("it had none")
+    two = [b"2-1", [b"field", b"two"]]
+    replies = {
+        "HGETALL hash": [b"f", b"1", b"g", b"2"],
+        "HPEXPIRETIME hash FIELDS 2 f g": [-1, 4102444800000],
+        "LRANGE list 0 -1": [b"a", b"b", b"c", b"d"],
+        "SMEMBERS set": [b"a", b"b"],
+        "ZRANGE zset 0 -1 WITHSCORES": [b"a", b"1", b"b", b"2.5"],
+        "XRANGE stream 2 +": [two],
+        "XPENDING stream group": [1, b"2-1", b"2-1", [[b"ada", b"1"]]],
+        "XCLAIM stream group bob 0 2-1": [two],
+        "GETRANGE long 99998 -1": b"\0\0end",
+        "FCALL one 0": 1,
+    }
+    with RespConnection(address) as connection:
+        assert {line: connection.ask(*line.split()) for line in replies} == replies
+
+
+@pytest.mark.cluster
+def test_settings_scripts_and_selectors_of_an_earlier_version_are_there(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in ("4b0cb43", "e7266ee", "de6a4be"):
+        pytest.skip("it had none")
+    replies = {
+        "STRLEN chunked": 1_200_000,
+        "CONFIG GET maxmemory-policy": [b"maxmemory-policy", b"volatile-ttl"],
+        f"EVALSHA {hashlib.sha1(SCRIPT).hexdigest()} 0": b"loaded",
+        "ACL DRYRUN bob GET city": "OK",
+        "SELECT 17": "OK",
+        "GET far": b"away",
+    }
+    with RespConnection(address) as connection:
+        assert {line: connection.ask(*line.split()) for line in replies} == replies
+        assert connection.ask("ACL", "DRYRUN", "bob", "GET", "umlaut") != "OK"
+
+
+@pytest.mark.cluster
+def test_released_entries_of_an_earlier_version_are_there(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:4]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert connection.ask("XPENDING", "jobs", "group", "-", "+", "1") == [[b"1-1", b"", -1, 1]]
+        assert connection.ask("ACL", "DRYRUN", "eve", "DELIFEQ", "k", "v") == "OK"
+
+
+@pytest.mark.cluster
+def test_rules_of_an_earlier_version_are_there_and_its_pause_has_ended(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:5]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert connection.ask("SET", "after", "the pause") == "OK"
+        assert connection.ask("ACL", "DRYRUN", "ops", "MEMORY", "OVERVIEW") == "OK"
+        assert connection.ask("ACL", "DRYRUN", "ops", "MEMORY", "STATS") != "OK"
+
+
+@pytest.mark.cluster
+def test_rule_for_the_proxy_of_an_earlier_version_is_there(earlier: tuple[str, Address]) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:6]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert b"-@all +once|proxy" in cast(
+            list[bytes], connection.ask("ACL", "GETUSER", "sidecar")
+        )
+
+
+@pytest.mark.cluster
+def test_rules_for_libraries_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:7]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert b"-@all +once|fence +once|script +once|scripts" in cast(
+            list[bytes], connection.ask("ACL", "GETUSER", "library")
+        )
+
+
+@pytest.mark.parametrize("commit", COMMITS[7:])
+def test_data_of_level_11_has_rows_under_a_range_tombstone(commit: str, tmp_path: Path) -> None:
+    unpack(commit, tmp_path)
+    with closing(sqlite3.connect(tmp_path / "node1" / "state.db")) as connection:
+        assert cleared_databases(connection) == [5]
+        assert connection.execute("SELECT count(*) FROM key WHERE database = 5").fetchone() == (2,)
+
+
+@pytest.mark.cluster
+def test_keys_under_a_range_tombstone_of_an_earlier_version_stay_deleted(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in COMMITS[:7]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        connection.ask("SELECT", "5")
+        assert connection.ask("MGET", "flushed", "again") == [None, b"new"]
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("commit", sampled(COMMITS, in_ci=COMMITS[-1:]))
+def test_backup_of_an_earlier_version_can_be_restored(commit: str, tmp_path: Path) -> None:
+    unpack(commit, tmp_path)
+    manager = ClusterManager(1, None, tmp_path / "restored")
+    try:
+        manager.restore(tmp_path / BACKUP, report=lambda _: None)
+        assert ask(manager.addresses[0], "GET umlaut")["value"] == "Grüße!"
+        assert ask(manager.addresses[0], "GET visits")["value"] == 50
+    finally:
+        manager.stop(report=lambda _: None)
+
+
+# ---- What nodes and programs answer ------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[Cluster]:
+    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(1)[0]}", nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def node(single: Cluster) -> Address:
+    return single.address("node1")
+
+
+def has(answer: dict[str, Any], fields: str) -> bool:
+    """Whether all fields are there. ``members.lag`` is the field of an object, or of a list's first."""
+    for field in fields.split():
+        name, _, inner = field.partition(".")
+        found = answer.get(name, ())
+        if name not in answer or (
+            inner and inner not in (found[0] if isinstance(found, list) else found)
+        ):
+            return False
+    return True
+
+
+@pytest.mark.cluster
+def test_answers_to_lines_have_all_fields_that_were_offered(node: Address) -> None:
+    def is_answered(what: str) -> bool:
+        line, _, fields = what.partition(" -> ")
+        return has(ask(node, line), fields)
+
+    assert not gone("line", is_answered)
+
+
+@pytest.mark.cluster
+def test_monitoring_finds_all_that_was_offered(
+    single: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    site = f"http://127.0.0.1:{single.node('node1').http_port}"
+
+    def fetch(path: str) -> str:
+        with urlopen(site + path) as answer:
+            return str(answer.read())
+
+    assert not gone("http", lambda path: bool(fetch(path)))
+    metrics = fetch("/metrics")
+    assert not gone("metrics", lambda names: all(f"# TYPE {n} " in metrics for n in names.split()))
+    info = ask(single.address("node1"), "INFO")["value"]
+    assert not gone("info", lambda names: all(f"\n{n}:" in info for n in names.split()))
+    cluster_manager.main(["--action=status", "--json", f"--data-dir={single.directory / 'data'}"])
+    status = json.loads(capsys.readouterr().out)
+    assert not gone("status", lambda fields: has(status, fields))
+
+
+@pytest.mark.cluster
+def test_subcommands_that_were_offered_are_there(node: Address) -> None:
+    def are_there(what: str) -> bool:
+        name, *args = what.split()
+        if name == "ONCE":  # it is for programs, and has no HELP of its own
+            return {*args} <= {*re.findall("[A-Z]+", str(connection.ask("HELP", name)))}
+        usages = cast(list[str], connection.ask(name, "HELP"))
+        return {*args} <= {usage.split()[0] for usage in usages}
+
+    with RespConnection(node) as connection:
+        assert not gone("subcommands", are_there)
+
+
+@pytest.mark.cluster
+def test_exit_statuses_are_those_that_were_offered(tmp_path: Path) -> None:
+    """DATA is the directory of a node1, EMPTY an empty one."""
+    unpack(COMMITS[0], tmp_path)
+    places = {"DATA": str(tmp_path / "node1"), "EMPTY": str(tmp_path / "none")}
+
+    def is_exit_status(what: str) -> bool:
+        status, program, *arguments = what.split()
+        command = [sys.executable, str(ROOT / program), *(places.get(a, a) for a in arguments)]
+        done = subprocess.run(
+            command, cwd=tmp_path, stdin=subprocess.DEVNULL, capture_output=True, check=False
+        )
+        return done.returncode == int(status)
+
+    assert not gone("exit", is_exit_status)

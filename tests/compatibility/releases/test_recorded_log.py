@@ -1,0 +1,127 @@
+"""The log of an earlier version gives the same state, to the last bit.
+
+Nodes of two versions compare the hashes of their states while a cluster is upgraded. One that differs
+stops serving. ``make_log.py`` has recorded the logs, with the programs of the commits in their names.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvstore.data.engine import block_constants, bulk_load, memory_constants
+from kvstore.data.stream import entries
+from kvstore.errors import OutOfMemoryError, StaleAdmissionError
+from kvstore.state import store as store_module
+from kvstore.state.entry_payload import decode_payload
+from kvstore.state.store import KeyValueStore
+from tests.compatibility.releases.make_log import GUARDED, recorded
+
+HERE: Final = Path(__file__).parent
+LOGS: Final = sorted(HERE.glob("*.log.xz"))
+# The log of 0.12.0 has all kinds of entries that are in those of 0.9.0 to 0.11.0.
+REPEATED: Final = ("87558be4.log.xz", "83ae68c7.log.xz", "57ca4047.log.xz")
+SAMPLED_LOGS: Final = [
+    pytest.param(log, marks=pytest.mark.exhaustive if log.name in REPEATED else ()) for log in LOGS
+]
+# A FILL_FACTOR above 1 would change nothing: blocks have a limit too.
+OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}
+
+
+def differing_entries(log: Path) -> Iterator[int]:
+    """Entries after which this program's state is another one."""
+    store = KeyValueStore()
+    for index, (payload, state_hash) in enumerate(recorded(log), 1):
+        store.apply(index, payload)
+        if state_hash and store.state_hash != state_hash:
+            yield index
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("log", SAMPLED_LOGS, ids=lambda log: log.name)
+def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
+    assert next(differing_entries(log), None) is None
+
+
+@pytest.mark.slow
+def test_log_of_level_9_has_each_kind_of_refusal() -> None:
+    """At that level a transaction goes on after an OOM, and a session caches it."""
+    store, found = KeyValueStore(), set()
+    for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
+        if not state_hash and index > 1:
+            break  # the random commands begin
+        (envelope, argv), *_ = decode_payload(payload)[1]
+        (reply, _), *_ = store.apply(index, payload)
+        replies = reply if isinstance(reply, list) else [reply]
+        name = "session" if envelope.session_tag else "batch" if envelope.batch_tag else argv[0]
+        found.add((name, *map(type, replies)))
+
+    stale = (b"INCR", b"SET", b"EXEC", "session", "batch")
+    alone = (*(line.split()[0].encode() for line in GUARDED), "session", "batch")
+    assert {(name, StaleAdmissionError) for name in stale} <= found
+    assert {(name, OutOfMemoryError) for name in alone} <= found
+    for name in (b"EXEC", "session", "batch"):
+        assert (name, int, OutOfMemoryError, int, int) in found
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("name", ["DECODED_BYTES_MAX", "ATOMIC_REFUSALS_LEVEL"])
+def test_log_of_level_10_shows_a_change_of_what_that_level_added(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = next(each for each in (bulk_load, store_module) if hasattr(each, name))
+    monkeypatch.setattr(module, name, getattr(module, name) * 2)
+
+    assert next(differing_entries(HERE / "87558be4.log.xz"), None) is not None
+
+
+def test_log_of_level_11_shows_whether_the_upgrade_keeps_the_old_default_user(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store_module, "PASSWORD_SOURCES_LEVEL", 12)
+    log = HERE / "83ae68c7.log.xz"
+
+    payload, _ = next(islice(recorded(log), next(differing_entries(log)) - 1, None))
+
+    assert [argv for _, argv in decode_payload(payload)[1]] == [[b"LEVEL", b"11", b"0.10.0"]]
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("name", [name for name in vars(block_constants) if name.isupper()])
+def test_recorded_log_shows_any_change_of_the_layout(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entries._intern_layout_cached.cache_clear()
+    number: float = vars(block_constants)[name]
+    for module in [m for m in sys.modules.values() if m.__name__.startswith("kvstore.data")]:
+        for attribute in (name, "_fill_factor"):
+            for owner in (
+                module,
+                *filter(lambda each: isinstance(each, type), vars(module).values()),
+            ):
+                if vars(owner).get(attribute) is number:
+                    monkeypatch.setattr(owner, attribute, OTHERS.get(name, number * 2))
+
+    differs = next(differing_entries(HERE / "71388c47.log.xz"), None) is not None
+    entries._intern_layout_cached.cache_clear()
+
+    assert differs
+
+
+def test_constants_that_decide_whether_a_command_gets_oom_are_those_of_level_9():
+    """The recorded log would not show a small change of each."""
+    assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
+        "KEY_OVERHEADS": (140, 0, 30),
+        "LEGACY_KEY_OVERHEADS": (240, 40, 165),
+        "BLOCK_OVERHEAD_BYTES": 220,
+        "READ_ELEMENT_BYTES": 150,
+        "BUILD_ELEMENT_BYTES": 180,
+        "BUILD_COPIES": 3,
+        "SMALL_KEPT_BYTES_MAX": 1024,
+        "SMALL_TEMPORARY_BYTES_MAX": 1 << 20,
+    }

@@ -1,0 +1,1065 @@
+"""The demonstrations, the prompt and the loader, on fake nodes that fail on command."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import math
+import os
+import re
+import ssl
+import time
+from collections.abc import Callable, Iterator, Sequence
+from hashlib import blake2b
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from prompt_toolkit.application import create_app_session
+from prompt_toolkit.input import create_pipe_input
+from prompt_toolkit.output import DummyOutput
+
+import example_client
+from cluster_manager import ClusterManager
+from example_client import ClaimError, KVStoreClient, main
+from kvstore.cli.subcommands import DATA_DIR_DEFAULT
+from kvstore.client import DEFAULT_NODES, repl
+from kvstore.client.loader import LoadPosition
+from kvstore.client.loader import load as load_file
+from kvstore.client.pool import NodeConnection
+from kvstore.client.prompt_help import completions, help_text
+from kvstore.client.repl import (
+    format_reply,
+    lines_from_terminal,
+    parse_line,
+)
+from kvstore.commands.dispatch import validate
+from kvstore.commands.registry import COMMANDS
+from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
+from kvstore.manager import node_client
+from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
+from kvstore.system.host_checks import RECORD_NAME
+from kvstore.version import PROGRAM
+from tests.support.in_process.fake_cluster import FakeCluster, Fault, closed_address
+from tests.support.in_process.prompt_node import agree_on
+from tests.support.usages import requests
+
+
+@pytest.fixture
+def cluster() -> Iterator[FakeCluster]:
+    with FakeCluster() as nodes:
+        yield nodes
+
+
+def run(cluster: FakeCluster, *arguments: str) -> int:
+    return main([*arguments, "--nodes", ",".join(cluster.addresses)])
+
+
+# ---- Demonstrations ------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["basic", "collections", "replication", "json", "concurrent"])
+def test_demo_when_all_holds_then_says_so_and_leaves_no_key(cluster, capsys, name: str) -> None:
+    """A demonstration checks what it claims, and removes its keys."""
+    agree_on(cluster.store, PROGRAM.level)
+
+    assert run(cluster, "--demo", name) == 0
+
+    assert "All claims held." in capsys.readouterr().out
+    assert len(cluster.store) == 0
+
+
+def test_demo_when_a_claim_is_false_then_exits_with_1(cluster, capsys, monkeypatch) -> None:
+    """The keys are removed all the same."""
+    monkeypatch.setattr(KVStoreClient, "exists", lambda client, *keys: len(keys))
+
+    assert run(cluster, "--demo", "basic") == 1
+
+    assert "This is not true here: one of two keys exists" in capsys.readouterr().err
+    assert len(cluster.store) == 0
+
+
+def test_demo_when_the_nodes_differ_then_replication_is_not_claimed(
+    cluster: FakeCluster, monkeypatch
+) -> None:
+    """Nodes with the same applied index must have the same state hash (promise G6)."""
+    monkeypatch.setattr(example_client, "SETTLE_TIMEOUT_S", 0.1)
+    cluster.forged_hash = {"node3": "0" * 16}
+
+    with KVStoreClient(cluster.addresses) as client, pytest.raises(ClaimError, match="same data"):
+        example_client.demo_replication(client)
+
+
+@pytest.mark.cluster
+def test_all_demos_when_a_real_cluster_runs_then_hold_and_kill_none_of_its_nodes(
+    tmp_path: Path,
+) -> None:
+    """The failover demonstration only kills a node of the cluster that it has started itself."""
+    manager = ClusterManager(nodes=3, base_port=None, data_dir=tmp_path)
+    manager.start()
+    try:
+        before = [node.pid for node in manager.status().nodes]
+        nodes = ",".join(f"{host}:{port}" for host, port in manager.addresses)
+
+        assert main(["--demo", "all", "--nodes", nodes]) == 0
+
+        assert [node.pid for node in manager.status().nodes] == before
+        with KVStoreClient(nodes.split(",")) as client:
+            assert client.keys() == []
+    finally:
+        manager.stop()
+
+
+def test_demo_when_the_nodes_want_a_password_then_uses_that_of_the_environment(
+    cluster: FakeCluster, capsys, monkeypatch
+) -> None:
+    """Without one, the error says how to give it."""
+    cluster.password = "open sesame"
+    assert run(cluster, "--demo", "replication") == 1
+    assert "KV_PASSWORD_FILE" in capsys.readouterr().err
+
+    monkeypatch.setenv("KV_PASSWORD", cluster.password)
+    assert run(cluster, "--demo", "replication") == 0
+    assert f"{cluster.addresses[1]} sends its clients to the primary" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("variable", "file", "why"),
+    [
+        ("KV_PASSWORD_FILE", "missing.pem", "can't read the password file missing.pem"),
+        ("KV_TLS_CA", "missing.pem", "a file for TLS is missing: missing.pem (see KV_TLS_CA"),
+        ("KV_TLS_CA", __file__, "a file for TLS can't be used ("),  # as with one of another user
+    ],
+)
+def test_demo_when_a_file_of_the_login_is_of_no_use_then_names_it(
+    cluster, monkeypatch, capsys, variable: str, file: str, why: str
+) -> None:
+    """It is our file, and no node's fault."""
+    monkeypatch.setenv(variable, file)
+    assert run(cluster, "--demo", "basic") == 1
+    assert capsys.readouterr().err.startswith(why)
+
+
+def test_demo_when_the_nodes_speak_tls_then_nobody_is_asked_for_a_password(
+    cluster: FakeCluster, capsys, monkeypatch
+) -> None:
+    refusal = AccessError("this port speaks TLS: use rediss://")
+    monkeypatch.setattr(cluster, "answer", lambda *_: refusal)
+
+    assert run(cluster, "--demo", "basic") == 1
+    assert "use rediss://. Set KV_TLS_CA to the file with" in capsys.readouterr().err
+
+
+def test_prompt_when_no_node_can_be_used_then_says_why(
+    cluster: FakeCluster, capsys, monkeypatch
+) -> None:
+    """A cluster may well run, and have a certificate that this client does not trust."""
+
+    def refuse(*_: object) -> None:
+        raise ssl.SSLError(1, "certificate verify failed")
+
+    monkeypatch.setattr(KVStoreClient, "ask", refuse)
+
+    assert run(cluster, "--demo", "interactive") == 1
+    assert "(certificate verify failed)" in capsys.readouterr().err
+
+
+def test_command_when_a_certificate_is_not_trusted_then_names_the_flag(
+    cluster: FakeCluster, capsys, monkeypatch
+) -> None:
+    refusal = ssl.SSLCertVerificationError()
+    refusal.verify_message = "self-signed certificate"
+    monkeypatch.setattr(KVStoreClient, "ask", Mock(side_effect=refusal))
+
+    assert run(cluster, "--scan") == 1
+    assert capsys.readouterr().err.endswith("or --cacert names the CA certificate.\n")
+
+
+def test_client_kill_when_its_reply_is_lost_then_is_not_repeated(cluster: FakeCluster) -> None:
+    """It would hit the clients that have just reconnected."""
+    cluster.faults.append(Fault.DONE_AND_DROPPED)
+
+    assert main(["--nodes", cluster.addresses[0], "CLIENT", "KILL", "TYPE", "normal"]) == 4
+    assert cluster.done["CLIENT"] == 1
+
+
+def test_any_action_when_interrupted_then_exits_as_shells_expect(cluster, monkeypatch) -> None:
+    """The exit status is 130 after Ctrl-C."""
+
+    def interrupted(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(KVStoreClient, "set", interrupted)
+
+    assert run(cluster, "--demo", "basic") == 130
+
+
+@pytest.mark.parametrize(
+    "arguments", [("--demo", "basic"), ("--demo", "interactive"), ("--load", __file__), ()]
+)
+def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
+    capsys, monkeypatch, arguments: tuple[str, ...]
+) -> None:
+    """This goes wrong first for everybody, so it has the most helpful message."""
+    monkeypatch.setattr(example_client, "CALL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(example_client, "LOAD_TIMEOUT_S", 0.1)
+
+    with closed_address() as nobody:
+        assert main([*arguments, "--nodes", nobody]) == 1
+
+    advice = capsys.readouterr().err
+    assert "python cluster_manager.py start" in advice
+    assert "--endpoints HOST:PORT" in advice
+
+
+@pytest.mark.parametrize(
+    ("default", "recorded", "named_by", "chosen"),
+    [
+        ("closed", "node", "", "recorded"),
+        ("redis", "node", "", "recorded"),
+        ("node", "node", "", "default"),
+        ("hung", "node", "", "default"),
+        ("locked", "node", "", "default"),
+        ("closed", "closed", "", "default"),
+        ("closed", "damaged", "", "default"),
+        ("closed", "node", "flag", "default"),
+        ("closed", "node", "variable", "default"),
+    ],
+)
+def test_local_cluster_is_used_only_if_no_other_is_named_or_has_the_default_ports(
+    default: str, recorded: str, named_by: str, chosen: str, tmp_path: Path, monkeypatch
+) -> None:
+    addresses = {"default": DEFAULT_NODES[0], "recorded": "127.0.0.1:7379"}
+    outcomes = {
+        "node": [b"{}"],
+        "closed": ConnectionRefusedError,
+        "hung": TimeoutError,
+        "locked": AccessError("wrong password"),
+        "redis": lambda: BadRequestError("wrong number of arguments for 'cluster' command"),
+    }
+
+    def ask(_: KVStoreClient, node: str, *__: str) -> object:
+        kind = recorded if node == addresses["recorded"] else default
+        return Mock(side_effect=outcomes[kind])()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(KVStoreClient, "ask", ask)
+    monkeypatch.setattr(node_client, "_login", node_client._login)  # the record sets it
+    monkeypatch.setenv("KV_ENDPOINTS", DEFAULT_NODES[0] if named_by == "variable" else "")
+    DATA_DIR_DEFAULT.mkdir()
+    ClusterRecord("id", 7379, {"node1": NodeRecord(7379)}).save(DATA_DIR_DEFAULT / RECORD_NAME)
+    if recorded == "damaged":
+        (DATA_DIR_DEFAULT / RECORD_NAME).write_text("{")
+    options, _ = example_client._parse_args(["-p", "6379"] if named_by == "flag" else [])
+
+    assert example_client._find_nodes(options)[0] == addresses[chosen]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("DEL a --nodes other:1", "flags stand before the command"),
+        ("DEL a --node other:1", "flags stand before the command"),
+        ("--demo basic GET a", "a command does not go with --demo"),
+        ("multi", "multi has no effect as a single command"),
+        ("--demo nothing", "invalid choice: 'nothing'"),
+        ("--demo basic --load file", "not allowed with"),
+        ("--demo basic --key-field id", "--key-field"),
+        ("--demo basic --nodes :1", "argument --nodes: expected HOST:PORT, not ':1'\n"),
+        (
+            "--demo basic --nodes redis://:s3cret@host:port",
+            "argument --nodes: expected redis://HOST:PORT or rediss://HOST:PORT",
+        ),
+        (
+            "--demo basic --nodes s3cret@host:1",
+            "argument --nodes: expected a host name or an IP address\n",
+        ),
+    ],
+)
+def test_arguments_when_wrong_then_exits_with_2_and_says_why(
+    capsys, monkeypatch, arguments: str, message: str
+) -> None:
+    """The message says what to type, and shows no password."""
+    monkeypatch.delattr(example_client, "KVStoreClient")  # no node is asked
+    with pytest.raises(SystemExit) as exited:
+        main(arguments.split())
+
+    error = capsys.readouterr().err
+    assert exited.value.code == 2
+    assert message in error
+    assert "s3cret" not in error
+
+
+# ---- The prompt ----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
+    """The output for lines that come from a pipe."""
+
+    def interact(*lines: str) -> str:
+        text = "\n".join(["\ufeff" + lines[0], *lines[1:], ""])  # as an editor on Windows saves it
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode()), "utf-8"))
+        assert run(cluster, "--demo", "interactive") == 0
+        return re.sub(r"\n  \[\S+, [0-9.]+ ms\]\n", "|", capsys.readouterr().out)
+
+    return interact
+
+
+@pytest.mark.parametrize(
+    ("lines", "reported"),
+    [
+        (['set doc {"a": 1}', "", "GET doc", "GET nothing"], 'OK|{\n  "a": 1\n}|(nothing)|'),
+        # NX is an option here, and no part of the value.
+        (["SET lock me NX", "SET lock you NX", "GET lock"], 'OK|(nothing)|"me"|'),
+    ],
+)
+def test_prompt_when_asked_then_shows_reply_node_and_time(
+    interact, lines: list[str], reported: str
+) -> None:
+    """With each reply comes the node that gave it, and the milliseconds that it took."""
+    assert interact(*lines) == reported
+
+
+@pytest.mark.parametrize(
+    ("data", "shown"),
+    [
+        (b"ECHO \xff\nECHO b\n", '"b"'),
+        ("\ufeffECHO c\n".encode("utf-16-le"), "it is UTF-16: save it as UTF-8"),
+    ],
+)
+def test_prompt_when_it_reads_a_file_then_any_editor_may_have_saved_it(
+    cluster, monkeypatch, capsys, data: bytes, shown: str
+) -> None:
+    monkeypatch.setattr(KVStoreClient, "execute", lambda _, *argv: argv[-1])
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data), encoding="utf-8"))
+
+    assert run(cluster, "--demo", "interactive") == 0
+    assert shown in capsys.readouterr().out
+
+
+def test_prompt_when_a_request_fails_then_goes_on(interact) -> None:
+    """An error is a reply like any other, and ``quit`` ends the prompt."""
+    bad = ["NOSUCH x", "SET k", "INCR", 'GET "x', "GET / HTTP/1.1", "*1", "READONLY", "SET k text"]
+    out = interact(*bad, "INCR k", "GET k", "quit", "GET k")
+
+    assert out.count("(BAD_REQUEST)") == 8
+    assert out.count('"text"') == 1
+
+
+def test_login_when_typed_then_counts_on_every_node(cluster: FakeCluster, capsys) -> None:
+    """A client has many connections, and AUTH is for all of them. A wrong password changes nothing.
+
+    After a failover between two lines, only the name of the node changes.
+    """
+    cluster.password = "open sesame"
+
+    def typed() -> Iterator[str]:
+        yield "GET k"
+        yield 'AUTH "open sesame"'
+        yield "AUTH ann wrong"
+        yield "SET k v"
+        cluster.nodes[0].kill()
+        cluster.primary = cluster.nodes[1]
+        yield "GET k"
+
+    with KVStoreClient(cluster.addresses) as client:
+        repl.interact(client, typed())
+
+    first, *others = re.split(r"\n  \[(.*), .*ms\]\n", capsys.readouterr().out)
+    assert "AUTH [user] password" in first
+    assert "KV_PASSWORD_FILE" in first
+    assert [reply[:7] for reply in others[1::2]] == ["OK", "(AUTH) ", "OK", '"v"', ""]
+    assert others[-4::2] == cluster.addresses[:2]
+
+
+def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
+    cluster: FakeCluster, monkeypatch
+) -> None:
+    """For one connection only, a failover would silently lead back to database 0."""
+    prompts: list[str] = []
+    output: list[str] = []
+
+    def typed(say: object, text: Callable[[], str]) -> Iterator[str]:
+        for line in ("SELECT 3", "SELECT x", "SELECT 0", "QUIT"):
+            prompts.append(text())
+            yield line
+
+    monkeypatch.setattr(repl, "lines_from_terminal", typed)
+    with KVStoreClient(cluster.addresses) as client:
+        with pytest.raises(BadRequestError, match="in_database"):
+            client.execute("SELECT", 3)
+        repl.interact(client, None, output.append)
+
+    assert prompts == ["kv> ", "kv[3]> ", "kv[3]> ", "kv> "]
+    assert "not an integer" in output[1]
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("GTE user", "Did you mean GET?"),
+        ("HELP GTE", "Did you mean GET?"),
+        ("HELP hash", "HGETALL      Returns all fields of a hash"),
+        ("HELP @set", "SADD        Adds members to a set"),
+        ("help set", "SET key value"),
+        ("EXPIRES k 5", "Did you mean EXPIRE?"),
+        ("LOLWUT 5", "LOLWUT is a command of Redis that KV Store does not have."),
+        ("HELP migrate", "MIGRATE is a command of Redis that KV Store does not have."),
+        ("MIGRAET", "Did you mean MIGRATE? MIGRATE is a command of Redis"),
+        ("HELP bf.add", 'see docs/FROM_REDIS.md ("What is missing")'),
+        ("get", "Usage: GET key"),
+        ("SCAN 0 MATCH", "Usage: SCAN cursor [MATCH pattern]"),
+        ("AUTH", "Usage: AUTH [user] password"),
+        ("READONLY", "Use redis-cli"),
+        ("DEL 'a b", "unbalanced quotes"),
+    ],
+)
+def test_prompt_when_a_request_is_mistyped_then_says_what_would_be_right(
+    cluster: FakeCluster, line: str, advice: str
+) -> None:
+    output: list[str] = []
+    with KVStoreClient(cluster.addresses) as client:
+        repl.interact(client, [line], output.append)
+
+    assert advice in output[0]
+
+
+@pytest.mark.parametrize("line", ["JSON.GET k", "ft.search index word", "BF.ADD filter x"])
+def test_prompt_when_a_command_is_of_a_module_then_points_to_what_is_missing(
+    interact, line: str
+) -> None:
+    output = interact(line)
+
+    assert output.count("What is missing") == 1
+    assert "Did you mean" not in output
+
+
+CONTROLS = "\x1b[2J\x07\r\x08\x7f\x9b\u202e\u2066"
+CONTROLS_SHOWN = r"\u001b[2J\u0007\r\b\u007f\u009b\u202e\u2066"
+
+
+@pytest.mark.parametrize(
+    ("reply", "shown"),
+    [
+        (f"a\r\nb{CONTROLS}".encode(), f"a\nb{CONTROLS_SHOWN}"),
+        (CONTROLS.encode(), f'"{CONTROLS_SHOWN}"'),
+        (b"a\n\x9b", "a\n\\udc9b"),
+        ('["\x9b"]'.encode(), r'["\u009b"]'),
+        ([b'a\n2) "b"', b"c"], '1) "a\\n2) \\"b\\""\n2) "c"'),
+        (CONTROLS, CONTROLS_SHOWN),
+        (BadRequestError(CONTROLS), f"(BAD_REQUEST) {CONTROLS_SHOWN}"),
+        ("Grüße 👩\u200d💻", "Grüße 👩\u200d💻"),
+    ],
+)
+def test_prompt_when_a_reply_has_control_characters_then_shows_them_escaped(
+    interact, monkeypatch, reply: object, shown: str
+) -> None:
+    def execute(*_: object) -> object:
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    monkeypatch.setattr(KVStoreClient, "execute", execute)
+
+    assert interact("GET k").startswith(f"{shown}\n  [no node, ")
+
+
+def test_load_when_names_have_control_characters_then_shows_them_escaped(
+    cluster, tmp_path: Path, capsys
+) -> None:
+    """The name of the file, and that of a key which is left out."""
+    dump = tmp_path / f"{CONTROLS}.rdb"
+    dump.write_bytes(b"REDIS0011\xfe\x14\x00\x03a\n\x1b\x01x\xff" + bytes(8))
+
+    assert run(cluster, "--load", str(dump)) == 1
+
+    output = capsys.readouterr().out
+    assert f"{CONTROLS_SHOWN}.rdb" in output and "\na\\n\\u001b: it is in database 20" in output
+    assert output.replace("\n", "").isprintable()
+
+
+# The client library refuses these, because they concern one connection, and it has many.
+NO_USE = {"HELLO", "READONLY", "READWRITE", "RESET", "BACKUP", "ONCE"}
+NO_USE |= {name for name, row in COMMANDS.items() if "subscribes" in row.flags}
+NO_USE -= {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"}
+USEFUL = COMMANDS.keys() - NO_USE
+
+
+# A dump can't be typed.
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sorted(USEFUL - {"RESTORE", "RESTORE-ASKING"}))
+def test_help_when_its_usage_is_typed_then_that_is_the_request(name: str) -> None:
+    """Each command that HELP offers works at the prompt, with all its options."""
+    usage = help_text(name).splitlines()[0]
+
+    assert name in help_text(None).split()
+    assert usage == COMMANDS[name].usage
+    for args in requests(usage):
+        argv = parse_line(" ".join(args))
+        assert argv == [arg.encode() for arg in args]
+        validate(argv)
+
+
+@pytest.mark.parametrize("name", ["PURGE", "LEVEL", "NOSUCH", *sorted(NO_USE)])
+def test_help_when_there_is_no_such_command_then_says_so(name: str) -> None:
+    """HELP leaves out commands that only servers send, and those that make no sense here."""
+    assert help_text(name).startswith(
+        (f"No command {name}.", f"{name} does not work at this prompt: ")
+    )
+    assert name not in help_text(None).split()
+
+
+@pytest.mark.parametrize(
+    ("line", "args"),
+    [
+        ("", []),
+        ("  \n", []),
+        ("get k\n", ["get", "k"]),
+        ('DEL "two words" c', ["DEL", "two words", "c"]),
+        ("*3 x", ["*3", "x"]),
+        ("GET \udcff", ["GET", "\udcff"]),
+        ("GET don't", ["GET", "don't"]),
+        ("MSET 'a b' 'c d' e f", ["MSET", "a b", "c d", "e", "f"]),
+        ("CAS k 7 to GET", ["CAS", "k", "7", "to GET"]),
+        ("CAS k 7 'c d'", ["CAS", "k", "7", "c d"]),
+    ],
+)
+def test_line_when_parsed_then_is_what_a_node_would_read(line: str, args: list[str]) -> None:
+    """The prompt follows the grammar of the plain-text protocol."""
+    assert parse_line(line) == [os.fsencode(arg) for arg in args]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "args"),
+    [
+        *((text, [text]) for text in ("hello  world", '{"a": [1,  2]}', "1.10", "I don't know")),
+        # These look only a little like options or quotes.
+        *((text, [text]) for text in ("call me at 60", "BOX 60", "room 6", 'say "hello', "a b")),
+        *((text, [text]) for text in ("'a' or 'b'", "NX", "NX text", '"a" b')),
+        ("me NX", ["me", "NX"]),
+        ("me  nx ex 30 ", ["me", "nx", "ex", "30"]),
+        ("text EX", ["text", "EX"]),
+        ('{"a": "} NX"} XX', ['{"a": "} NX"}', "XX"]),
+        ('[1, 2] IFEQ {"b":  0} GET', ["[1, 2]", "IFEQ", '{"b":  0}', "GET"]),
+        ('"to GET"', ["to GET"]),
+        ('"to \\"GET\\" caf\\u00e9" KEEPTTL', ['to "GET" caf\u00e9', "KEEPTTL"]),
+        ('"5" IFEQ "a b"', ['"5"', "IFEQ", "a b"]),
+        (r'"a\x41\ttab"', ["aA\ttab"]),
+        ("'Ada Lovelace'", ["Ada Lovelace"]),
+        (r"'it\'s' EX 60", ["it's", "EX", "60"]),
+        ("""'{"a": 1}' IFEQ '5'""", ['{"a": 1}', "IFEQ", "5"]),
+    ],
+)
+@pytest.mark.parametrize("command", ["SET k", "set 'a key'", "SESSION DO 7 1 1 SET k"])
+def test_set_when_typed_with_quotes_or_options_then_they_are_not_part_of_the_value(
+    command: str, text: str, args: list[str]
+) -> None:
+    """Options may follow one word, one text in quotes, or one JSON value."""
+    argv = parse_line(f"{command} {text}")
+
+    assert [arg.decode() for arg in argv[-len(args) :]] == args
+    assert argv[-len(args) - 2].upper() == b"SET"
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("what did you get", '"what did you" get, or "what did you get"'),
+        ("two words EX 60", '"two words" EX 60, or "two words EX 60"'),
+        ('{"a": 1} or NX', r'"{\"a\": 1} or" NX, or "{\"a\": 1} or NX"'),
+        ("abc EXX 60", "EXX is not an option of SET"),
+        ('"not closed', "the quote is not closed"),
+        ('"open', "the quote is not closed"),
+        ("'tis the season", "the quote is not closed"),
+        ("'Ada's book' NX", "the quote is not closed"),
+    ],
+)
+def test_set_when_its_text_looks_like_a_slip_then_nothing_is_guessed(text: str, why: str) -> None:
+    """A wrong guess would lose a lock, or cut a sentence short. The error ends with the text in quotes."""
+    with pytest.raises(BadRequestError, match=re.escape(why)) as refused:
+        parse_line(f"SET k {text}")
+
+    meant = re.split("as text: |, or ", str(refused.value))[-1]
+    assert parse_line(f"SET k {meant}") == [b"SET", b"k", text.encode()]
+
+
+def test_reply_of_names_and_values_is_shown_in_pairs() -> None:
+    user = [b"flags", [b"on", b"nopass"], b"keys", b"~*"]
+
+    assert repl.format_reply_to([b"acl", b"getuser"], user).splitlines() == [
+        *('"flags":', '   1) "on"', '   2) "nopass"', '"keys": "~*"')
+    ]
+    groups = repl.format_reply_to([b"XINFO", b"GROUPS"], [[b"name", b"g", b"lag", 0]] * 10)
+    assert groups.splitlines()[-2:] == ['10) "name": "g"', '    "lag": 0']
+
+
+def test_reply_when_shown_then_types_can_be_told_apart() -> None:
+    """Text has quotes, numbers have none, and items of a list have numbers."""
+    assert format_reply(b"5") == "5"
+    assert format_reply(b'"5"') == '"5"'
+    assert format_reply(b"text") == '"text"'
+    assert format_reply(b"a:1\r\nb:2\r\n") == "a:1\r\nb:2"
+    assert format_reply([b"a", None, 3]) == '1) "a"\n2) (nothing)\n3) 3'
+    assert format_reply([[1, 2], b'{"a": 1}']) == '1) 1) 1\n   2) 2\n2) {\n     "a": 1\n   }'
+    assert format_reply(b"1.10") == "1.10"
+    assert format_reply(b"1e3") == '"1e3"'
+    assert format_reply(b'{"a":1.10}') == '{"a":1.10}'
+    assert format_reply(b'{"a":[1.5,"b  c"]}') == '{\n  "a": [\n    1.5,\n    "b  c"\n  ]\n}'
+    assert format_reply([]) == "(none)"
+    assert format_reply({b"a": 1}) == '"a": 1'
+    assert format_reply(BadRequestError("no")) == "(BAD_REQUEST) no"
+
+
+@pytest.fixture
+def lines_of(tmp_path: Path, monkeypatch) -> Callable[[str], list[str]]:
+    """The lines that the prompt takes from what somebody types. Its history is in ``tmp_path``."""
+    monkeypatch.setattr(repl, "HISTORY_FILE", tmp_path / "history")
+
+    def lines_of(text: str) -> list[str]:
+        with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
+            keyboard.send_text(text)
+            return list(lines_from_terminal())
+
+    return lines_of
+
+
+@pytest.mark.slow
+def test_prompt_when_typed_at_then_remembers_lines_but_no_password(
+    lines_of: Callable[[str], list[str]], tmp_path: Path
+) -> None:
+    """The next start remembers the lines. Ctrl-C drops an unfinished line, Ctrl-D ends."""
+    secrets = ["'auth' ann hush", "ACL SETUSER ann >hush"]
+
+    typed = lines_of("\n".join(["GET k", "half a line\x03GET m", *secrets, "\x04"]))
+
+    assert typed == ["GET k", "GET m", *secrets]
+    history = (tmp_path / "history").read_text()
+    assert "+GET k" in history
+    assert "hush" not in history
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["missing/history", ".", "~no-such-user/history"])
+def test_prompt_when_no_history_file_can_be_used_then_works_without(
+    lines_of: Callable[[str], list[str]], tmp_path: Path, monkeypatch, caplog, place: str
+) -> None:
+    """No such directory, a directory in its place, and no home at all."""
+    path = Path(place) if place.startswith("~") else tmp_path / place
+    monkeypatch.setattr(repl, "HISTORY_FILE", path)
+
+    assert lines_of("GET k\nGET m\n\x04") == ["GET k", "GET m"]
+    assert not caplog.records
+
+
+@pytest.mark.slow
+def test_prompt_when_all_keys_would_go_then_a_person_has_to_confirm(
+    lines_of: Callable[[str], list[str]],
+) -> None:
+    """Lines from a pipe are not questioned: nobody is there to answer."""
+    assert lines_of("flushall\nnGET k\nFLUSHDB\ny\x04") == ["GET k", "FLUSHDB"]
+
+
+def test_tab_when_pressed_then_offers_every_command_and_help_for_it() -> None:
+    """Tab offers the commands that HELP offers."""
+    offered = completions()
+
+    assert offered.keys() == USEFUL | {"help"}
+    assert offered["HELP"] == offered["help"] == dict.fromkeys(USEFUL)
+    assert offered["GET"] is None
+
+
+# ---- The loader ----------------------------------------------------------------------------------
+
+
+def jsonl(path: Path, *lines: object) -> Path:
+    file = path / "data.jsonl"
+    texts = [line if isinstance(line, str) else json.dumps(line) for line in lines]
+    file.write_text("".join(text + "\n" for text in texts))
+    return file
+
+
+def pairs(count: int) -> list[object]:
+    return [{"key": f"k{number}", "value": {"number": number}} for number in range(count)]
+
+
+def value(cluster: FakeCluster, key: str) -> object:
+    with KVStoreClient(cluster.addresses) as client:
+        return client.get(key)
+
+
+@pytest.fixture
+def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
+    """Load a file of these lines. Returns what was said."""
+
+    def load(*lines: object, arguments: Sequence[str] = (), exit_status: int = 0) -> str:
+        assert run(cluster, "--load", str(jsonl(tmp_path, *lines)), *arguments) == exit_status
+        output = capsys.readouterr()
+        return str(output.err + output.out)
+
+    return load
+
+
+@pytest.mark.slow
+def test_load_when_all_is_well_then_stores_every_line(cluster, tmp_path: Path, load) -> None:
+    """The last line of output has the count, and no progress file is left."""
+    output = load(*pairs(1203))
+
+    assert len(cluster.store) == 1203
+    assert value(cluster, "k1202") == {"number": 1202}
+    assert "Stored 1,203 of 1,203 lines" in output.splitlines()[-1]
+    assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
+
+
+def test_load_when_a_key_field_is_named_then_stores_whole_objects(cluster, load) -> None:
+    """Each object is stored under the value of that field."""
+    lines = {"id": 7, "name": "Ada"}, "", {"id": "x", "name": "Bob"}
+
+    load(*lines, arguments=["--key-field", "id"])
+
+    assert value(cluster, "7") == {"id": 7, "name": "Ada"}
+    assert value(cluster, "x") == {"id": "x", "name": "Bob"}
+
+
+DOCUMENT = '{"pi": 3.14159265358979323846, "price":  [10.00, "}"], "a": 1, "a": 2}'
+LINE = f'{{ "value" : {DOCUMENT} , "key": "k", "other": [{DOCUMENT}]}}'
+
+
+@pytest.mark.parametrize(
+    ("line", "arguments", "stored"),
+    [
+        (LINE, [], DOCUMENT),
+        (LINE, ["--key-field", "key"], LINE),
+        ('{"key": "k", "value": 19.90}', [], "19.90"),
+        ('{"key": "k", "value": 1e3}', [], "1000.0"),  # alone, 1e3 would be text
+        ('{"key": "k", "value": ""}', [], ""),
+    ],
+)
+def test_load_when_a_value_is_spelled_oddly_then_it_is_stored_so(
+    cluster, load, line: str, arguments: list[str], stored: str
+) -> None:
+    """The store gets the file's own spelling: long decimals, 10.00, and blanks."""
+    load(line, arguments=arguments)
+
+    with KVStoreClient(cluster.addresses) as client:
+        assert client.execute("GET", "k") == stored.encode()
+
+
+def test_load_when_lines_are_bad_then_stores_the_others_and_reports_them(
+    cluster, load, tmp_path: Path
+) -> None:
+    """Five bad lines are shown, and a file lists all. Nobody should fix these five and think that
+    was all.
+    """
+    bad = ["{", "[1]", '{"key": 1}', '{"key": null, "value": 1}', '{"key": "n", "value": NaN}']
+
+    output = load({"key": "a", "value": 1}, *bad, "{", {"key": "b", "value": 2}, exit_status=1)
+
+    assert "Stored 2 of 8 lines" in output and "6 bad" in output
+    reported = [f"line {number}: " in output for number in range(1, 9)]
+    assert reported == [False, *[True] * 5, False, False]
+    assert output.count("and more, which that file names") == 1
+    assert len(cluster.store) == 2
+    left_out = tmp_path / "data.jsonl.left-out.jsonl"
+    assert len(left_out.read_text().splitlines()) == 6
+
+    load({"key": "a", "value": 1})
+    assert not left_out.exists()
+
+
+def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
+    cluster, load
+) -> None:
+    """Each field that means nothing is named once. An expiry and a database count."""
+    output = load(
+        {"key": "a", "value": "x", "text": "y", "version": 5},
+        {"key": "b", "value": 1, "base64": "eA==", "version": 5},
+        {"key": "c", "value": [1], "database": "", "expires_ms": None},
+        {"key": 4, "value": "x", "expires_ms": "4e12"},
+    )
+
+    assert [value(cluster, key) for key in "abc4"] == ["x", 1, [1], "x"]
+    with KVStoreClient(cluster.addresses) as client:
+        assert client.ttl("4") != math.inf
+    for field in ("text", "base64", "version"):
+        assert output.count(f"'{field}'") == 1
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"key": "k", "text": 5}, "text is not text: 5"),
+        ({"key": "k", "base64": "?"}, 'base64: "?" is not base64'),
+        ({"key": "k", "value": 1, "database": 99}, "it is in database 99, and there are 16 here"),
+        ({"key": "k", "value": 1, "expires_ms": 60_000}, "expires_ms: 60000 is not a Unix time"),
+        ({"key": "\ud800", "value": 1}, "no JSON"),
+    ],
+)
+def test_load_when_a_field_is_wrong_then_the_line_is_bad(
+    cluster, load, fields: dict[str, object], message: str
+) -> None:
+    """The other lines are stored."""
+    assert f"line 1: {message}" in load(fields, *pairs(1), exit_status=1)
+    assert len(cluster.store) == 1
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"SQLite format 3\0" + bytes(100), "is a backup: create a new cluster"),
+        (b"REDIS0010" + bytes(100), "is a dump of Redis, but it is cut off"),
+        (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "is a log of Redis: import from the running Redis"),
+        ('{"key": "a", "value": 1}\n'.encode("utf-16")[:-1], "save it as UTF-8"),
+        (gzip.compress(b'{"key": "a", "value": 1}\n', mtime=0)[:-9], "can't be decompressed"),
+        (gzip.compress(b"SQLite format 3\0", mtime=0), "is a backup"),
+        (b"PK\x03\x04", "is a zip file: unpack it"),
+        (b'[\n{"key": "a", "value": 1},\n{"key": ', "JSON array, but at line 3 it is cut off"),
+    ],
+)
+def test_load_when_the_file_is_something_else_then_names_the_way_for_it(
+    cluster, tmp_path: Path, capsys, data: bytes, message: str
+) -> None:
+    file = tmp_path / "monday.kv"
+    file.write_bytes(data)
+
+    assert run(cluster, "--load", str(file)) == 1
+
+    assert message in capsys.readouterr().err
+
+
+OBJECTS: list[dict[str, object]] = [
+    {"key": "a", "value": 'é ] } "\n'},
+    {"key": "b", "value": {"c": [1, {}]}},
+]
+LINES = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS)
+SAVED = {
+    "BOM and CRLF": ("\ufeff\n" + LINES).replace("\n", "\r\n").encode(),
+    "CR": LINES.replace("\n", "\r").encode(),
+    "UTF-16": LINES.encode("utf-16"),
+    "UTF-16 without BOM": LINES.encode("utf-16-be"),
+    "gzip": gzip.compress(LINES.encode()),
+    "commas": LINES.replace("\n", ",\n").encode(),
+    "array": json.dumps(OBJECTS).encode(),
+    "indented objects": "\n".join(json.dumps(each, indent=2) for each in OBJECTS).encode(),
+    "all of it": gzip.compress(json.dumps(OBJECTS, indent=2).encode("utf-16")),
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_load_when_the_file_was_saved_in_another_form_then_stores_the_same(
+    cluster, tmp_path: Path, form: str
+) -> None:
+    file = tmp_path / "data"
+    file.write_bytes(SAVED[form])
+
+    assert run(cluster, "--load", str(file)) == 0
+
+    assert [value(cluster, key) for key in "ab"] == [each["value"] for each in OBJECTS]
+    assert [*tmp_path.iterdir()] == [file]
+
+
+@pytest.mark.parametrize("first", ["{", "[1]", '{"key": "a', "key,value"])
+def test_load_when_the_first_line_is_bad_then_stores_the_others(cluster, load, first: str) -> None:
+    assert "Stored 2 of 3 lines" in load(first, *pairs(2), exit_status=1)
+
+
+def test_load_when_a_dump_has_a_log_beside_it_then_warns_even_if_that_is_older(
+    cluster, tmp_path: Path, capsys
+) -> None:
+    dump, log = tmp_path / "dump.rdb", tmp_path / "appendonly.aof"
+    dump.write_bytes(b"REDIS0011\x00\x01k\x01v\xff" + bytes(8))
+    log.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
+    os.utime(log, (1, 1))
+
+    assert run(cluster, "--load", str(dump)) == 0
+
+    assert f"may lack writes that only the append-only file {log} has" in capsys.readouterr().out
+
+
+def test_load_when_a_dump_has_a_type_that_nobody_knows_then_the_keys_before_it_are_stored(
+    cluster: FakeCluster, tmp_path: Path, capsys
+) -> None:
+    """How many came is said, and the same command goes on there: with a newer version, say."""
+    dump = tmp_path / "dump.rdb"
+    dump.write_bytes(b"REDIS0099\xfe\x00\x00\x01k\x01v\x63\x03new\x01v\xff" + bytes(8))
+
+    for _ in range(2):
+        assert run(cluster, "--load", str(dump)) == 1
+        output = capsys.readouterr().err
+        assert 'reading stopped at "new"' in output and "Keys stored so far: 1." in output
+
+    assert value(cluster, "k") == "v"
+    assert cluster.done["SET"] == 1
+
+
+def test_load_when_a_document_has_nan_then_it_is_stored_as_text_and_that_is_said_once(
+    cluster, load
+) -> None:
+    """Exports of earlier versions have such lines."""
+    output = load(*['{"key": "k", "value": {"a": NaN}}'] * 2)
+
+    assert value(cluster, "k") == '{"a": NaN}'
+    assert output.count("is stored as text") == 1
+
+
+def test_load_when_a_line_is_long_then_it_may_take_longer(load, monkeypatch) -> None:
+    """A value of tens of MB takes minutes on a slow link."""
+    timeouts_s: dict[str, float] = {}
+    send = NodeConnection.send
+
+    def sending(connection: NodeConnection, data: bytes, deadline: float) -> None:
+        for key in ("short", "long"):
+            if f"\r\n{key}\r\n".encode() in data:
+                timeouts_s[key] = deadline - time.monotonic()
+        send(connection, data, deadline)
+
+    monkeypatch.setattr(NodeConnection, "send", sending)
+    load({"key": "short", "value": "x"}, {"key": "long", "value": "x" * 2_000_000})
+
+    assert timeouts_s["short"] <= 30 < 500 < timeouts_s["long"]
+
+
+def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
+    cluster: FakeCluster, tmp_path: Path, monkeypatch
+) -> None:
+    """As with ``--nodes redis://HOST:PORT/3``. Long lines have a client of their own.
+
+    A line that names database 0 gets into that.
+    """
+    chosen: list[int] = []
+    in_database = KVStoreClient.in_database
+
+    def recording(client: KVStoreClient, number: int, **more: float | None) -> KVStoreClient:
+        chosen.append(number)
+        return in_database(client, number, **more)
+
+    monkeypatch.setattr(KVStoreClient, "in_database", recording)
+    with KVStoreClient(cluster.addresses, database=3) as client:
+        load_file(client, jsonl(tmp_path, {"key": "long", "value": "x" * 2_000_000}), None)
+        load_file(client, jsonl(tmp_path, {"key": "k", "value": 1, "database": 0}), None)
+
+    assert chosen == [3, 0]
+
+
+def test_load_when_a_node_refuses_a_line_then_it_counts_as_bad(cluster: FakeCluster, load) -> None:
+    """To repeat it would not help, and the other lines are stored."""
+    cluster.faults.append(TooLargeError("the request is too large"))
+
+    output = load(*pairs(10), exit_status=1)
+
+    assert "line 1: the request is too large" in output
+    assert "Stored 9 of 10 lines" in output
+
+
+@pytest.mark.slow
+def test_load_when_stopped_then_the_same_command_goes_on(
+    cluster: FakeCluster, tmp_path: Path, load
+) -> None:
+    """Stored lines are not sent again, but they count."""
+    value(cluster, "warm up")  # so that the load meets the next faults
+    cluster.faults.extend([*[None] * 500, NoSpaceError("the disk is full")])
+
+    output = load(*pairs(1200), exit_status=1)
+    stored_first = cluster.done["SET"]
+    assert "the disk is full\nTo continue, run the same command" in output
+
+    output = load(*pairs(1200))
+    assert cluster.done["SET"] == stored_first + 700
+    assert "Resuming after line 500" in output
+    assert "Stored 1,200 of 1,200 lines" in output
+    assert len(cluster.store) == 1200
+    assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
+
+
+def test_load_when_its_position_can_not_be_saved_then_stores_nothing(
+    cluster, tmp_path: Path, load
+) -> None:
+    """As in a folder of somebody else. Otherwise the same command could not go on."""
+    (tmp_path / "data.jsonl.progress.tmp").mkdir()
+
+    assert "data.jsonl.progress can't be written" in load(*pairs(1), exit_status=1)
+    assert len(cluster.store) == 0
+
+
+def test_load_when_stopped_in_a_database_that_is_missing_here_then_still_knows_it(
+    cluster: FakeCluster, tmp_path: Path, monkeypatch
+) -> None:
+    """Its other keys must not get into database 0."""
+    monkeypatch.setattr("kvstore.client.loader.LOAD_BATCH_LINES_MAX", 1)
+    dump = tmp_path / "dump.rdb"
+    dump.write_bytes(
+        b"REDIS0011\xfe\x14" + b"\x00\x05first\x01x" + b"\x00\x06second\x01x" + b"\xff" + bytes(8)
+    )
+
+    def stop(text: object) -> None:
+        if str(text).startswith("second"):
+            raise KeyboardInterrupt
+
+    with KVStoreClient(cluster.addresses) as client:
+        with pytest.raises(KeyboardInterrupt):
+            load_file(client, dump, None, stop)
+        load_file(client, dump, None, lambda _: None)
+
+    assert len(cluster.store) == 0
+
+
+@pytest.mark.parametrize("progress", ["{", '{"offset": 1}', "[]"])
+def test_load_when_the_progress_file_is_damaged_then_says_what_to_do(
+    tmp_path: Path, load, progress: str
+) -> None:
+    """The loader does not guess what was stored."""
+    (tmp_path / "data.jsonl.progress").write_text(progress)
+
+    assert "data.jsonl.progress" in load(*pairs(1), exit_status=1)
+
+
+@pytest.mark.parametrize("differs", ["digest", "file", "cluster"])
+def test_load_when_file_or_cluster_are_others_then_does_not_resume(
+    cluster, tmp_path: Path, load, differs: str
+) -> None:
+    """Lines of the same length as those of yesterday prove nothing. Older programs kept no digest."""
+    begun = b"".join(jsonl(tmp_path, *pairs(9)).read_bytes().splitlines(True)[:3])
+    loaded = begun.replace(b"k0", b"x0") if differs == "file" else begun
+    digest = "" if differs == "digest" else blake2b(loaded, digest_size=16).hexdigest()
+    cluster_id = "d" if differs == "cluster" else "c"
+    position = LoadPosition(cluster_id * 16, len(begun), lines=3, stored=3, digest=digest)
+    position.save(tmp_path / "data.jsonl.progress")
+
+    load(*pairs(9))
+
+    assert len(cluster.store) == 9
+
+
+def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluster, load) -> None:
+    """The requests of a batch may be done in any order, so no batch has a key twice."""
+    # The first SET is refused for a moment. In a batch with the others it would be stored last.
+    cluster.faults.append(BusyError("the queue is full"))
+
+    load(*({"key": "k", "value": number} for number in range(5)))
+
+    assert value(cluster, "k") == 4
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        b"e\x1b[31m",
+        b"\xff\xc3",
+        bytes(range(256)),
+        rb"\u0041\f",
+        b'"quoted"',
+        "\x9b\u202e😀".encode(),
+    ],
+)
+def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
+    printed = repl._execute_and_format(
+        Mock(transaction=repl.PromptTransaction(), execute=lambda _: [key], last_node=""),
+        [b"keys", b"*"],
+    )
+    (quoted,) = re.findall(r'".*"', printed)
+
+    assert parse_line(f"GET {quoted}") == [b"GET", key]
+    assert parse_line(r'GET "\uD83D\ude00\xff"')[1] == "😀".encode() + b"\xff"

@@ -1,0 +1,304 @@
+"""Backups: taken from a node, checked, and made a cluster again. With fake nodes."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from cluster_manager import ManagerError, main
+from kvstore.state.store import KeyValueStore
+from tests.kvstore.manager.managed import Cluster, command, run
+from tests.raft.support.waits import eventually
+from tests.support.states import flush, open_db, snapshot, write_lines
+
+KEYS = 40
+
+
+@pytest.fixture
+def stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A file with the backup that a fake node sends: 40 keys."""
+    store = KeyValueStore()
+    write_lines(store, *(f"SET key:{number} value" for number in range(KEYS)))
+    directory = tmp_path / "state"
+    directory.mkdir()
+    with open_db(directory) as db:
+        flush(store, db)
+        data = snapshot(db)
+    path = tmp_path / "stream"
+    path.write_bytes(data)
+    monkeypatch.setenv("FAKE_BACKUP", str(path))
+    return path
+
+
+@pytest.fixture
+def cluster(make: Callable[..., Cluster]) -> Cluster:
+    cluster = make(nodes=2)
+    cluster.begin()
+    cluster.output_lines.clear()
+    return cluster
+
+
+# ---- Backup --------------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_backup_when_done_then_the_file_is_what_the_primary_sent(stream, cluster, tmp_path):
+    """It replaces an older file, and leaves no other. Only its owner may read it."""
+    path = tmp_path / "backup.kv"
+    path.write_text("an older one")
+    (tmp_path / "backup.kv.partial").symlink_to(tmp_path / "theirs")
+
+    done = run("--action", "backup", "--to", path, "--data-dir", cluster.data_dir)
+
+    assert done.stdout == f"{path} holds 40 keys, the state after entry 40.\n"
+    assert done.stderr == f"The earlier {path} was replaced.\n"
+    assert path.read_bytes() == stream.read_bytes()
+    assert path.lstat().st_mode & 0o177777 == 0o100600
+    assert not (tmp_path / "theirs").exists()
+    assert not list(tmp_path.glob("*.partial"))
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("variable", "value", "message"),
+    [
+        ("FAKE_BREAKS", "node1", "the connection was lost"),
+        ("FAKE_BACKUP", __file__, r"backup\.kv\.partial"),
+        ("FAKE_BACKUP", "", "unknown command"),
+    ],
+)
+@pytest.mark.usefixtures("stream")
+def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
+    make, tmp_path, monkeypatch, variable: str, value: str, message: str
+):
+    """A backup gets its name only when it is complete and checked."""
+    monkeypatch.setenv(variable, value)
+    cluster = make(nodes=1)
+    cluster.begin()
+    path = tmp_path / "backup.kv"
+    path.write_text("an older one")
+
+    with pytest.raises(ManagerError, match=f"no backup was made: .*{message}"):
+        cluster.backup(path, cluster.output_lines.append)
+
+    assert path.read_text() == "an older one"
+    assert not list(tmp_path.glob("*.partial"))
+
+
+# ---- Verify --------------------------------------------------------------------------------------
+
+
+def test_verify_when_the_file_is_intact_then_says_what_it_holds(stream, capsys):
+    """This needs no cluster, and changes nothing."""
+    assert main(["--action", "verify", str(stream)]) == 0
+
+    content, when = capsys.readouterr().out.splitlines()
+    assert content == f"{stream} is intact: 40 keys, the state after entry 40."
+    assert when.startswith("Its last entry is from ")
+
+
+@pytest.mark.parametrize(
+    ("damage", "message"),
+    [
+        (lambda data: data[:-1], "backup.kv"),
+        (lambda data: data[:5000] + bytes([data[5000] ^ 1]) + data[5001:], "backup.kv"),
+        (lambda _: b"a letter", "backup.kv"),
+        (
+            lambda _: b'{"key": "a", "text": "b"}\n',
+            "is not a backup, but an export (lines of JSON)",
+        ),
+    ],
+    ids=["cut", "changed", "something else", "an export"],
+)
+def test_verify_when_the_file_is_not_intact_then_fails(stream, tmp_path, capsys, damage, message):
+    """Every byte counts."""
+    path = tmp_path / "backup.kv"
+    path.write_bytes(damage(stream.read_bytes()))
+
+    assert main(["--action", "verify", str(path)]) == 1
+
+    assert message in capsys.readouterr().err
+
+
+# ---- Restore -------------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, make):
+    """node1 bootstraps the cluster from the backup, and the others join it."""
+    cluster = make(nodes=2)
+
+    done = run("--action", "restore", "--from", stream, *cluster.layout_args)
+
+    assert done.stdout.splitlines() == [
+        "Starting KV Store Cluster (2 nodes: 1 primary + 1 secondary)...",
+        f"Starting node1 on port {cluster.base_port} (PRIMARY)...",
+        f"Starting node2 on port {cluster.base_port + 1} (SECONDARY)...",
+        "Cluster started successfully!",
+        f"Cluster {cluster.cluster_id()} has 40 keys, the state after entry 40.",
+    ]
+    [argv] = cluster.argv("node1")
+    assert argv[-2:] == ["--primary", f"--restore-from={stream}"]
+    assert not [arg for arg in cluster.argv("node2")[0] if arg.startswith("--restore-from")]
+    cluster.end()
+    cluster.begin()
+    assert "--primary" not in cluster.argv("node1")[-1]
+
+
+@pytest.mark.cluster
+def test_restore_when_there_is_data_then_needs_force_and_sets_it_aside(stream, cluster):
+    """The old data is never deleted. Before it is moved, everything else is checked."""
+    before = cluster.cluster_id()
+    damaged = stream.with_name("damaged")
+    damaged.write_bytes(stream.read_bytes()[:-1])
+    with pytest.raises(ManagerError, match="missing is not a file"):
+        cluster.restore(stream.with_name("missing"), True)
+    with pytest.raises(ManagerError, match=r"node1, node2 run\. A restore creates a new cluster"):
+        cluster.restore(stream, True)
+    cluster.end()
+    with pytest.raises(ManagerError, match="damaged"):
+        cluster.restore(damaged, True)
+    with pytest.raises(ManagerError, match=r"has the data of a cluster.* add --force"):
+        cluster.restore(stream)
+    assert cluster.cluster_id() == before
+    assert not list(cluster.data_dir.glob("before-restore-*"))
+
+    cluster.restore(stream, True, cluster.output_lines.append)
+
+    [aside] = cluster.data_dir.glob("before-restore-*")
+    assert f"The old data is kept in {aside}." in cluster.output_lines
+    assert sorted(path.name for path in aside.iterdir()) == ["cluster.json", "node1", "node2"]
+    assert (
+        {node.cluster_id for node in cluster.status().nodes} == {cluster.cluster_id()} != {before}
+    )
+    elsewhere = Cluster(cluster.data_dir.with_name("other"), 2, cluster.base_port)
+    with pytest.raises(ManagerError, match=r"Nothing was started\. Use that --data-dir"):
+        elsewhere.restore(stream)
+
+
+@pytest.mark.cluster
+def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
+    stream, cluster, monkeypatch
+):
+    """Otherwise the next start would bootstrap one without any data, on other ports."""
+    before = cluster.cluster_id()
+    cluster.end()
+    monkeypatch.setenv("FAKE_DIES", "node1")
+    with pytest.raises(ManagerError, match="node1"):
+        cluster.restore(stream, True, cluster.output_lines.append)
+    monkeypatch.delenv("FAKE_DIES")
+
+    reported = (
+        "The interrupted restore had not created its cluster: the old data is back in its place."
+    )
+    assert cluster.output_lines[-1] == reported
+    assert not list(cluster.data_dir.glob("before-restore-*"))
+    cluster.begin()
+    assert cluster.cluster_id() == before
+
+
+@pytest.mark.cluster
+def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data(
+    stream, cluster, monkeypatch
+):
+    """Its node outlives it. ``test_killed_manager.py`` covers every crash point."""
+    before = cluster.cluster_id()
+    cluster.end()
+    monkeypatch.setenv("FAKE_FOUNDLESS", "node1")
+    args = ("--action", "restore", "--from", stream, "--force", "--data-dir", cluster.data_dir)
+    with subprocess.Popen(command(*args), stdout=subprocess.DEVNULL) as manager:
+        eventually(lambda: len(cluster.argv("node1")) == 2, "node1 has started again")
+        manager.kill()
+    monkeypatch.delenv("FAKE_FOUNDLESS")
+
+    output = cluster.begin()
+
+    assert (
+        output[0]
+        == "The interrupted restore had not created its cluster: the old data is back in its place."
+    )
+    assert cluster.status().healthy
+    assert cluster.cluster_id() == before
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("is_old_data_deleted", [False, True])
+def test_restore_when_killed_after_the_bootstrap_then_a_member_can_be_added(
+    stream, cluster, is_old_data_deleted
+):
+    """The restored cluster serves, and somebody may have deleted what was set aside."""
+    cluster.end()
+    cluster.restore(stream, True)
+    restored = cluster.cluster_id()
+    [aside] = cluster.data_dir.glob("before-restore-*")
+    record = cluster.recorded() | {"cluster_id": "", "aside": aside.name}
+    (cluster.data_dir / "cluster.json").write_text(json.dumps(record))
+    if is_old_data_deleted:
+        shutil.rmtree(aside)
+
+    cluster.add("node3", report=cluster.output_lines.append)
+
+    assert (
+        "A restore was interrupted after it had created its cluster: the restored data is here."
+        in cluster.output_lines
+    )
+    assert cluster.cluster_id() == restored
+    assert cluster.running() == ["node1", "node2", "node3"]
+
+
+@pytest.mark.cluster
+def test_restore_when_a_node_runs_without_the_manager_then_its_data_stays(stream, cluster):
+    """As under systemd: its process knows nothing of the move."""
+    cluster.end()
+    with (cluster.node("node2").directory / "lock").open("w") as lock:
+        lock.write("4711")
+        lock.flush()
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(ManagerError, match=r"node2 is in use .* \(pid 4711\)"):
+            cluster.restore(stream, True, cluster.output_lines.append)
+
+    assert not list(cluster.data_dir.glob("before-restore-*"))
+
+
+@pytest.mark.cluster
+def test_restore_when_the_new_cluster_is_in_memory_then_data_on_disk_counts_too(stream, cluster):
+    """It would hide the old data, and later stand in its way."""
+    cluster.end()
+    in_memory = Cluster(cluster.data_dir, nodes=None, server_args=["--in-memory"])
+
+    with pytest.raises(ManagerError, match=r"has the data of a cluster.* add --force"):
+        in_memory.restore(stream)
+
+
+@pytest.mark.cluster
+def test_restore_when_all_directories_are_lost_then_needs_no_force(stream, cluster):
+    """There is no data that could get lost."""
+    cluster.end()
+    for node in cluster.nodes:
+        shutil.rmtree(node.directory)
+
+    cluster.restore(stream, report=cluster.output_lines.append)
+
+    [aside] = cluster.data_dir.glob("before-restore-*")
+    assert [path.name for path in aside.iterdir()] == ["cluster.json"]
+    assert cluster.status().healthy
+
+
+@pytest.mark.cluster
+def test_restore_when_the_cluster_had_a_layout_then_keeps_it(stream, cluster, make):
+    """Names, ports and learners are as before, whatever --nodes says. Only the state is another one."""
+    cluster.add("copy", True, cluster.output_lines.append)
+    cluster.end()
+    ports = {node.node_id: node.port for node in cluster.nodes}
+
+    restored = make(nodes=1)
+    restored.restore(stream, True, restored.output_lines.append)
+
+    assert {node.node_id: node.port for node in restored.nodes} == ports
+    assert restored.status().node("copy").learner

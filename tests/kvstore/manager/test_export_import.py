@@ -1,0 +1,479 @@
+"""Export to JSON lines, import from them, and import from a running Redis."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis
+
+from kvstore.client import pool as client_nodes
+from kvstore.client import value_to_commands
+from kvstore.client.loader import load
+from kvstore.client.login import Login
+from kvstore.data.dump import decode_dump, encode_dump
+from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form
+from kvstore.manager.migration import redis_connection, redis_import
+from kvstore.manager.migration.import_record import ImportRecord
+from kvstore.settings.address import Address
+from kvstore.text.progress_reports import ManagerError
+from raft.util.json_input import DEPTH_MAX
+from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.rdb_values import VALUES as RDB_VALUES
+from tests.support.real_redis import real_redis
+
+pytestmark = pytest.mark.cluster
+
+PASSWORD = "open sesame"
+LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
+VALUES = {
+    b"document": b'{"price": 1.10, "tags": ["a", "\\u00e9"]}',
+    b"number": b"1.10",
+    b"text": 'é\n"quoted"'.encode(),
+    b"empty": b"",
+    b"bytes": bytes(range(256)),
+    b"lines": b'{"a":\n1}',
+    b"not a number": b'{"a": NaN}',
+    b"blank at its end": b'{"a": 1} ',
+    b"deep": b"[" * DEPTH_MAX + b"1" + b"]" * DEPTH_MAX,
+    b"\xff\x00": b"a key that is no text",
+}
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[Cluster]:
+    with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def here(single: Cluster) -> redis.Redis:
+    """A client of the cluster, which is empty."""
+    client = redis.Redis(port=single.address("node1")[1])
+    client.flushall()
+    return client
+
+
+@pytest.fixture
+def third(single: Cluster) -> redis.Redis:
+    """A client of database 3."""
+    return redis.Redis(port=single.address("node1")[1], db=3)
+
+
+def test_export_when_loaded_again_then_everything_is_as_it_was(
+    single: Cluster,
+    here: redis.Redis,
+    third: redis.Redis,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    synced: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
+    path = tmp_path / "all.jsonl"
+    here.mset(VALUES)
+    for number, content in enumerate(RDB_VALUES.values()):
+        third.restore(f"collection {number}", 0, encode_dump(content))
+    dumps = {key: third.dump(key) for key in third.scan_iter()}
+    third.set("elsewhere", "x", pxat=int(time.time() * 1000) + 3_600_000)
+    deadline = third.pexpiretime("elsewhere")
+    single.manager.export(path, report=lambda _: None)
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert path.stat().st_ino in synced
+    here.flushall()
+    with single.client() as client:
+        assert load(client, path, None, lambda _: None)
+    assert {key: here.get(key) for key in here.scan_iter()} == VALUES
+    assert third.get("elsewhere") == b"x"
+    assert abs(third.pexpiretime("elsewhere") - deadline) < 1000
+    assert {key: third.dump(key) for key in dumps} == dumps
+
+
+@pytest.fixture
+def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Redis]:
+    """A running Redis with a password, and a directory of its own for the imports from it."""
+    if not shutil.which("redis-server"):
+        pytest.skip("no redis-server here")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
+    with real_redis(tmp_path, "--requirepass", PASSWORD, "--databases", "64") as port:
+        yield redis.Redis(port=port, password=PASSWORD)
+
+
+def test_export_when_a_stream_is_large_then_it_is_loaded_in_chunks(
+    single: Cluster, here: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(3000):
+        here.xadd("stream", {"name": "Ann" * 50})
+    entries: Any = here.xrange("stream")
+    ids = [entry_id for entry_id, _ in entries]
+    here.xgroup_create("stream", "group", ids[10])
+    here.xgroup_createconsumer("stream", "group", "idle")
+    here.xreadgroup("group", "busy", {"stream": ">"}, count=5)
+    here.xdel("stream", ids[-1], ids[5])
+    here.pexpireat("stream", 4_102_444_800_000)
+    before = facts_of_stream(here)
+    path = tmp_path / "all.jsonl"
+    single.manager.export(path, report=lambda _: None)
+    here.flushall()
+    monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 10_000)
+    with single.client() as client:
+        assert load(client, path, None, lambda _: None)
+    assert facts_of_stream(here) == before
+
+
+def facts_of_stream(client: redis.Redis) -> list[Any]:
+    """All that is known of it, but for the times when its consumers were there."""
+    info = client.xinfo_stream("stream")
+    kept = ("length", "last-generated-id", "max-deleted-entry-id", "entries-added")
+    pending = client.xpending_range("stream", "group", "-", "+", 100)
+    return [
+        client.xrange("stream"),
+        [info[name] for name in kept],
+        client.xinfo_groups("stream"),
+        [(each["message_id"], each["consumer"], each["times_delivered"]) for each in pending],
+        client.pexpiretime("stream"),
+    ]
+
+
+def run_import(single: Cluster, source: redis.Redis, *, force: bool = False) -> str:
+    """The import's output, followed by the reason if it fails."""
+    port = source.connection_pool.connection_kwargs["port"]
+    output: list[str] = []
+    try:
+        single.manager.import_from_redis(f"redis://127.0.0.1:{port}", output.append, force=force)
+    except ManagerError as error:
+        output.append(str(error))
+    return "\n".join(output)
+
+
+def test_import_when_a_redis_runs_then_its_keys_come_and_the_others_are_named(
+    single: Cluster,
+    source: redis.Redis,
+    here: redis.Redis,
+    third: redis.Redis,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    source.mset(VALUES)
+    source.function_load(LIBRARY)
+    source.set("soon", "x", ex=3600)
+    source.set("n" * 70_000, "x")
+    source.set("large", b"x" * (65 << 20))
+    dumps = fill(source)
+    source.set("elsewhere", "x")
+    source.move("elsewhere", 3)
+    for wrong in ("", "wrong"):
+        monkeypatch.setenv("REDISCLI_AUTH", wrong)
+        assert "Its password belongs into REDISCLI_AUTH" in run_import(single, source)
+    monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
+    output = run_import(single, source)
+    assert {key: here.get(key) for key in VALUES} == VALUES
+    assert 3500 < here.ttl("soon") <= 3600
+    assert third.get("elsewhere") == b"x"
+    assert contents_of(here, dumps) == contents_of(source, dumps)
+    assert here.fcall("one", 0) == 1
+    here.function_flush()
+    assert f"{12 + len(dumps)} keys came" in output and "2 keys could not be copied" in output
+    assert 'at most: "nnn' in output and 'APPEND: "large"' in output
+
+
+def in_database_40(source: redis.Redis) -> redis.Redis:
+    port = source.connection_pool.connection_kwargs["port"]
+    return redis.Redis(port=port, password=PASSWORD, db=40)
+
+
+def test_import_when_there_are_too_few_databases_then_says_which_flag_to_give_before_it_begins(
+    single: Cluster, source: redis.Redis, here: redis.Redis
+) -> None:
+    source.set("k", "v")
+    in_database_40(source).set("elsewhere", "x")
+
+    assert "Give all nodes --databases 41" in run_import(single, source)
+    assert here.dbsize() == 0
+
+    output = run_import(single, source, force=True)
+    assert here.keys() == [b"k"]
+    assert 'there are 16 databases here: "elsewhere"' in output
+
+
+def test_import_when_there_are_as_many_databases_then_all_keys_come(source: redis.Redis) -> None:
+    in_database_40(source).set("elsewhere", "x")
+    with Cluster(*SHORT_TIMERS, "--databases=41", nodes=1) as cluster:
+        assert run_import(cluster, source).startswith("1 key came")
+
+        assert redis.Redis(port=cluster.address("node1")[1], db=40).get("elsewhere") == b"x"
+
+
+def test_import_when_given_a_dump_of_redis_then_all_of_it_comes(
+    single: Cluster, source: redis.Redis, here: redis.Redis, third: redis.Redis, tmp_path: Path
+) -> None:
+    dumps = fill(source)
+    source.set("soon", "x", ex=3600)
+    source.move("soon", 3)
+    source.function_load(LIBRARY)
+    source.save()
+    here.set("stays", "x")
+    output: list[str] = []
+    single.manager.import_from_redis(str(tmp_path / "dump.rdb"), output.append)
+    assert f"Stored {len(dumps) + 1} of {len(dumps) + 1} keys" in output[-1], "a library is no key"
+    assert contents_of(here, dumps) == contents_of(source, dumps)
+    assert 3500 < third.ttl("soon") <= 3600
+    assert here.get("stays") == b"x"
+    assert here.fcall("one", 0) == 1
+
+
+def fill(source: redis.Redis) -> list[str]:
+    """Write values of all types to Redis. Returns their keys."""
+    keys = []
+    for data, value in RDB_VALUES.items():
+        if not isinstance(value, ExpiringHashValue):  # Redis 7.0 does not know them
+            keys.append(f"of \x1btype {data[0]}")
+            source.restore(keys[-1], 0, encode_dump(value))
+    return keys
+
+
+def contents_of(client: redis.Redis, keys: list[str]) -> list[RdbValue]:
+    return [canonical_form(decode_dump(client.dump(key) or b"")) for key in keys]
+
+
+# What happens to a key between two imports, in Redis and here.
+CHANGES = ("nothing", "set", "delete", "expire")
+
+
+def test_import_when_run_again_then_it_brings_what_changed_there_and_leaves_what_changed_here(
+    single: Cluster, source: redis.Redis, here: redis.Redis
+) -> None:
+    changes = list(itertools.product(("", "ttl ", "hash "), CHANGES, CHANGES))
+    for kind, there, ours in changes:
+        put(source, f"{kind}{there}, {ours}", "old")
+    assert run_import(single, source).startswith("48 keys came")
+    for kind, there, ours in changes:
+        key = f"{kind}{there}, {ours}"
+        for client, change, value in ((source, there, "there"), (here, ours, "here")):
+            if change == "set":
+                client.delete(key)
+                put(client, key, value, lasts=False)
+            elif change == "delete":
+                client.delete(key)
+            elif change == "expire":
+                client.expire(key, 5000)
+    source.set("new", "x")
+    output = run_import(single, source)
+    assert "it was changed in Redis and here since the last import" in output
+    for kind, there, ours in changes:
+        key = f"{kind}{there}, {ours}"
+        effective, value = (there, "there") if ours == "nothing" else (ours, "here")
+        expected = {"set": value, "delete": None}.get(effective, "old")
+        found = here.hget(key, "field") if kind == "hash " else here.get(key)
+        assert found == (expected and expected.encode()), key
+        lasts = {"expire": 5000, "nothing": 9000 if kind else -1, "set": -1, "delete": -2}[
+            effective
+        ]
+        assert abs(here.ttl(key) - lasts) < 100, key
+    assert here.get("new") == b"x"
+    assert run_import(single, source).startswith("0 keys came")
+
+
+def put(client: redis.Redis, key: str, value: str, *, lasts: bool = True) -> None:
+    """Set a string, or a hash if the key says so. It may have an expiry if the key has a kind."""
+    if key.startswith("hash "):
+        client.hset(key, "field", value)
+    else:
+        client.set(key, value)
+    if lasts and key.startswith(("hash ", "ttl ")):
+        client.expire(key, 9000)
+
+
+def test_import_when_a_key_has_changed_its_type_then_it_does_so_here_too(
+    single: Cluster, source: redis.Redis, here: redis.Redis
+) -> None:
+    source.mset({"a": "text", "b": "text", "c": "text"})
+    source.rpush("list", "x")
+    run_import(single, source)
+    here.set("b", "here")
+    source.delete("a", "b", "list")
+    source.rpush("a", "x")
+    source.rpush("b", "x")
+    source.set("list", "text")
+    assert "changed in Redis and here" in run_import(single, source)
+    assert here.mget("a", "b", "c", "list") == [None, b"here", b"text", b"text"]
+    assert here.lrange("a", 0, -1) == [b"x"]
+
+
+def test_import_when_given_a_node_of_the_cluster_itself_then_says_so(single: Cluster) -> None:
+    port = single.address("node1")[1]
+    with pytest.raises(ManagerError, match="but a node of this cluster"):
+        single.manager.import_from_redis(f"redis://127.0.0.1:{port}", lambda _: None)
+
+
+def test_import_when_the_port_closes_then_names_the_url_for_tls() -> None:
+    """As a Redis does that speaks TLS."""
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        threading.Thread(target=lambda: port.accept()[0].close(), daemon=True).start()
+        with pytest.raises(ManagerError, match="TLS is rediss://"):
+            redis_import.import_keys(
+                f"redis://127.0.0.1:{port.getsockname()[1]}", [], Login(), lambda _: None
+            )
+
+
+def test_import_when_another_one_is_at_work_then_says_so(tmp_path: Path) -> None:
+    path = tmp_path / "x.imported"
+    with closing(ImportRecord(path, "")), pytest.raises(OSError, match="another import is at work"):
+        ImportRecord(path, "")
+
+
+def test_import_when_a_key_has_expired_here_and_lives_on_in_redis_then_it_comes_again(
+    single: Cluster, source: redis.Redis, here: redis.Redis
+) -> None:
+    """Like an active user's session: each request extends its expiry."""
+    source.set("stays", "x")
+    values = {"set again": "new", "used again": "old"}
+    for key in values:
+        source.set(key, "old", ex=1)
+    run_import(single, source)
+    for key, value in values.items():
+        source.set(key, value, ex=3600)
+    eventually(lambda: here.dbsize() == 1, "the keys have expired here")
+    assert run_import(single, source).startswith("2 keys came")
+    assert {key: here.get(key) for key in values} == {"set again": b"new", "used again": b"old"}
+
+
+@pytest.mark.parametrize("is_written", [False, True], ids=["before a write", "after it"])
+def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
+    single: Cluster,
+    source: redis.Redis,
+    here: redis.Redis,
+    monkeypatch: pytest.MonkeyPatch,
+    is_written: bool,
+) -> None:
+    """Later changes in Redis come all the same."""
+    source.mset({f"k{number}": "old" for number in range(2000)})
+    source.set("soon", "old", ex=3600)
+    expect = ImportRecord.record_pending
+
+    def interrupted(*arguments: Any) -> None:
+        if not is_written:
+            expect(*arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            ImportRecord, "record_imported" if is_written else "record_pending", interrupted
+        )
+        with pytest.raises(KeyboardInterrupt):
+            run_import(single, source)
+    assert (here.dbsize() > 0) is is_written
+    source.mset({f"k{number}": "new" for number in range(2000)})
+    source.set("soon", "new", ex=3600)
+    assert "could not be copied" not in run_import(single, source)
+    assert set(here.mget(here.keys())) == {b"new"}
+    assert here.dbsize() == 2001
+
+
+def test_import_when_it_was_interrupted_within_a_collection_then_the_next_one_goes_on(
+    single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A large collection arrives in chunks."""
+    elements = [str(number) for number in range(100)]
+    source.rpush("list", *elements)
+    source.sadd("set", *elements)
+    for element in elements:
+        source.xadd("stream", {"f": element})
+    monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            value_to_commands, "_RUN_COMMANDS_SCRIPT", "return redis.error_reply('ERR broken')"
+        )
+        patch.setattr(value_to_commands, "_request_to_add", lambda key, piece: ("BROKEN", key))
+        assert "To continue, run the same command" in run_import(single, source)
+    assert run_import(single, source).startswith("3 keys came")
+    assert here.lrange("list", 0, -1) == source.lrange("list", 0, -1)
+    assert here.smembers("set") == source.smembers("set")
+    assert here.xrange("stream") == source.xrange("stream")
+
+
+def test_import_when_its_record_is_elsewhere_then_it_begins_only_by_force(
+    single: Cluster, source: redis.Redis, here: redis.Redis, tmp_path: Path
+) -> None:
+    """Else keys that were deleted here would come back. If all were, as after a trial, they may."""
+    source.mset({"a": "old", "b": "old", "c": "old"})
+    run_import(single, source)
+    here.delete("a")
+    here.set("b", "here")
+    (record,) = tmp_path.glob("*.imported")
+    record.unlink()
+    assert "2 of 3 keys exist here already" in run_import(single, source)
+    assert here.get("a") is None
+    assert 'another value here: "b"' in run_import(single, source, force=True)
+    assert here.mget("a", "b", "c") == [b"old", b"here", b"old"]
+    here.flushall()
+    assert f"To copy them again, delete {record.name}" in run_import(single, source)
+    record.unlink()
+    assert run_import(single, source).startswith("3 keys came")
+
+
+def test_import_when_a_value_takes_long_to_come_then_that_is_no_time_out(
+    source: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An hour seems to pass between any two pieces of it."""
+    source.set("large", b"x" * (8 << 20))
+    port = source.connection_pool.connection_kwargs["port"]
+    hours = itertools.count(10**9, 3600)
+    with closing(
+        redis_connection.RedisConnection(Address("127.0.0.1", port), Login(password=PASSWORD))
+    ) as link:
+        clock = SimpleNamespace(monotonic=lambda: next(hours))
+        monkeypatch.setattr(client_nodes, "time", clock)
+        found = link.read([b"large"])[b"large"]
+    assert isinstance(found, redis_connection.SourceKey) and len(found.content) == 8 << 20
+
+
+def test_import_when_redis_was_emptied_then_nothing_is_deleted_here(
+    single: Cluster, source: redis.Redis, here: redis.Redis
+) -> None:
+    """Also if somebody has written to it since."""
+    source.mset({f"k{number}": "x" for number in range(550)})
+    run_import(single, source)
+    source.flushall()
+    source.set("new", "x")
+    assert "550 keys could not be copied" in run_import(single, source)
+    assert here.dbsize() == 551
+
+
+def test_import_when_given_lines_then_loads_them(
+    single: Cluster, here: redis.Redis, tmp_path: Path
+) -> None:
+    path = tmp_path / "x.jsonl"
+    path.write_text('{"key": "from lines", "text": "x"}\n')
+    single.manager.import_from_redis(str(path), lambda _: None)
+    assert here.get("from lines") == b"x"
+    path.write_text('{"key": "of an old export", "value": [NaN]}\n')
+    single.manager.import_from_redis(str(path), lambda _: None)
+    assert here.get("of an old export") == b"[NaN]"
+    path.write_text("{\n")
+    with pytest.raises(ManagerError, match="left out"):
+        single.manager.import_from_redis(str(path), lambda _: None)
+
+
+def test_export_replaces_an_export_but_no_backup(single: Cluster, tmp_path: Path) -> None:
+    backup, dump = tmp_path / "monday.state", tmp_path / "dump.rdb"
+    single.manager.backup(backup, report=lambda _: None)
+    dump.write_bytes(b"REDIS0010\xff" + bytes(8))
+    before = backup.read_bytes()
+
+    for path in backup, dump:
+        with pytest.raises(ManagerError, match="would replace the backup"):
+            single.manager.export(path, report=lambda _: None)
+    for _ in range(2):
+        single.manager.export(tmp_path / "monday", report=lambda _: None)
+
+    assert backup.read_bytes() == before

@@ -1,0 +1,423 @@
+"""All keys migrate to a Redis Cluster, and back."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from itertools import chain, repeat
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import redis
+from redis.exceptions import MovedError
+
+import kvstore.redis
+from kvstore.data.dump import encode_dump, with_trailer
+from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
+from kvstore.errors import MovedAwayError
+from kvstore.manager.migration import migrate
+from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
+from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
+from kvstore.manager.migration.target_store import TargetStore
+from kvstore.protocol.slot_map import SLOTS
+from kvstore.text.progress_reports import ManagerError
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster, eventually
+from tests.support.rdb_values import VALUES
+from tests.support.real_redis import real_redis
+
+EXPIRY_MS = 4_102_444_800_000
+FRESH = {"shards": [], "keys": 2, "cluster_id": "id", "other_databases": []}
+
+
+def test_keys_are_equal_when_they_have_the_same_value_and_expiry() -> None:
+    now_ms = int(time.time() * 1000)
+    one, other = (encode_dump(SetValue(members)) for members in ([b"a", b"b"], [b"b", b"a"]))
+
+    assert KeyCopy(None, one).is_equivalent(KeyCopy(None, other))
+    assert not KeyCopy(None, one).is_equivalent(KeyCopy(None, encode_dump(SetValue([b"a"]))))
+    assert not KeyCopy(None, one).is_equivalent(KeyCopy(b"a"))
+    assert KeyCopy(b"a", b"", EXPIRY_MS).is_equivalent(KeyCopy(b"a", b"", EXPIRY_MS + 10))
+    assert not KeyCopy(b"a", b"", EXPIRY_MS).is_equivalent(KeyCopy(b"a", b"", EXPIRY_MS + 10_000))
+    assert not KeyCopy(b"a", b"", now_ms).is_equivalent(KeyCopy(b"a"))
+    assert KeyCopy(b"a", b"", now_ms).is_equivalent(NO_KEY), "it expires just now"
+    assert not KeyCopy(b"a", b"", EXPIRY_MS).is_equivalent(NO_KEY)
+    assert not KeyCopy(b"").is_equivalent(NO_KEY)
+
+
+def test_key_when_the_target_has_a_type_that_this_store_lacks_then_it_is_another() -> None:
+    """One that nobody here knows may be the same: that has to be said."""
+    ours = KeyCopy(None, encode_dump(SetValue([b"a"])))
+    array, unknown = bytes.fromhex("1c01000003016b"), b"\x63\x01v"
+
+    assert not ours.is_equivalent(KeyCopy(None, with_trailer(array)))
+    with pytest.raises(RdbError, match="the type 99 is unknown here"):
+        ours.is_equivalent(KeyCopy(None, with_trailer(unknown)))
+
+
+def test_target_is_at_a_loopback_address_then_only_programs_of_one_host_find_it() -> None:
+    assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "127.0.0.1"]) == "127.0.0.1"
+    assert unreachable_target_host("node-1", ["localhost"]) == "localhost"
+    assert unreachable_target_host("127.0.0.1", ["127.0.0.1"]) == ""
+    assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "redis-1"]) == ""
+
+
+def test_migration_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    source = mock.Mock()
+    source.take_changed_keys.return_value = {b"large"}
+    source.read.return_value = []
+    monkeypatch.setattr(migrate, "CATCH_UP_ROUND_S_MAX", 0.0)  # nothing is as short
+
+    with pytest.raises(ManagerError, match="too many writes"):
+        migrate._Migration(source, mock.Mock(), 1, mock.Mock())._cut_over([])
+
+    source.ask.assert_not_called()
+
+
+@pytest.fixture
+def steps() -> list[object]:
+    """What ``_cut_over`` of ``settled_move`` has done: how many keys it wrote, and what it asked for."""
+    return []
+
+
+@pytest.fixture
+def settled_move(steps: list[object]) -> migrate._Migration:
+    """Two keys have changed since the comparison."""
+    source, target = mock.Mock(), mock.Mock(shards=[])
+    source.take_changed_keys.side_effect = chain([{b"a", b"b"}], repeat(set()))
+    source.read.side_effect = lambda keys: [dict.fromkeys(keys, NO_KEY)] if keys else []
+    source.migration_info.return_value = {"other_databases": []}
+    source.ask.side_effect = lambda _, step, *args: steps.append(step)
+    target.write.side_effect = lambda keys: steps.append(len(keys))
+    target.differing_keys.return_value = set()
+    target.run_ids.return_value = []
+    return migrate._Migration(source, target, 2, mock.Mock())
+
+
+def test_migration_when_many_keys_have_changed_then_they_are_copied_before_writes_stop(
+    settled_move: migrate._Migration, steps: list[object]
+) -> None:
+    """Else the stop would be over before all are there, and in vain."""
+    settled_move._cut_over([])
+
+    assert steps == [2, "STOP", "DUMP", "FINISH"]
+
+
+def test_migration_when_no_replica_has_the_last_writes_then_it_does_not_switch_yet(
+    settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would be lost if the target's master died now."""
+    monkeypatch.setattr(migrate, "WRITE_PAUSE_MS", 0)  # it has waited for so long
+    is_replicated = mock.Mock(side_effect=[False, True])
+    monkeypatch.setattr(settled_move._target, "is_replicated", is_replicated)
+
+    settled_move._cut_over([])
+
+    assert steps == [2, "STOP", "DUMP", "END", "STOP", "DUMP", "FINISH"]
+
+
+def test_migration_when_something_fails_after_the_switch_then_no_key_is_written_again(
+    settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Programs write to the target by then."""
+    for store in (settled_move._source, settled_move._target):
+        monkeypatch.setattr(store, "scan_pages", list)
+    monkeypatch.setattr(
+        settled_move._target, "delete_marker", mock.Mock(side_effect=ConnectionResetError)
+    )
+
+    settled_move.run()
+
+    assert steps == [2, "STOP", "DUMP", "FINISH"]
+
+
+def test_migration_when_nothing_can_be_printed_then_that_changes_nothing(
+    steps: list[object], settled_move: migrate._Migration, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, target = settled_move._source, settled_move._target
+    for store in (source, target):
+        monkeypatch.setattr(store, "scan_pages", list)
+    monkeypatch.setattr(source, "migration_info", lambda: FRESH)
+    monkeypatch.setattr(migrate, "TargetStore", lambda url: target)
+    monkeypatch.setattr(migrate, "run_preflight", lambda *stores: PreflightReport([], ["a note"]))
+
+    migrate.migrate_keys("", source, mock.Mock(side_effect=OSError("No space left on device")))
+
+    assert steps == [2, "STOP", "DUMP", "FINISH"]
+
+
+# ---- With a Redis Cluster ----
+
+
+@pytest.fixture(scope="module")
+def nodes() -> Iterator[Cluster]:
+    with Cluster(*STEADY_TIMERS) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def shared_target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.RedisCluster]:
+    if not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    flags = "--cluster-enabled", "yes", "--enable-debug-command", "local"
+    with (
+        real_redis(tmp_path_factory.mktemp("shard"), *flags) as port,
+        real_redis(tmp_path_factory.mktemp("shard"), *flags) as other_port,
+    ):
+        _join(redis.Redis(port=port), redis.Redis(port=other_port))
+        with redis.RedisCluster(port=port, host="127.0.0.1") as client:
+            yield client
+
+
+def _join(one: Any, other: Any) -> None:
+    """Let each have half of the slots."""
+    for client, first in ((one, 0), (other, SLOTS // 2)):
+        client.execute_command("CLUSTER", "ADDSLOTSRANGE", first, first + SLOTS // 2 - 1)
+    port = other.connection_pool.connection_kwargs["port"]
+    one.execute_command("CLUSTER", "MEET", "127.0.0.1", port)
+    for client in (one, other):
+        eventually(partial(_is_complete, client), "the slots are known")
+
+
+def _is_complete(client: Any) -> bool:
+    return bool(client.cluster("INFO")["cluster_state"] == "ok")
+
+
+def names(target: Any) -> list[str]:
+    return sorted(key.decode() for key in target.keys("*", target_nodes="primaries"))
+
+
+@pytest.fixture
+def target(shared_target: Any) -> Any:
+    """It is empty."""
+    shared_target.flushall(target_nodes="primaries")
+    return shared_target
+
+
+@pytest.fixture
+def here(nodes: Cluster) -> Any:
+    """A client of the cluster, which is empty."""
+    nodes.heal()
+    client: Any = redis.Redis(port=nodes.address("node2").port)
+    client.execute_command("HANDOVER", "RETURN")
+    client.flushall()
+    return client
+
+
+def run(nodes: Cluster, target: Any, *, back: bool = False, **options: Any) -> str:
+    """The command's output, followed by the reason if it fails."""
+    (node, *_) = target.get_primaries()
+    output: list[str] = []
+    act = nodes.manager.move_back if back else nodes.manager.move
+    try:
+        act(f"redis://127.0.0.1:{node.port}", output.append, **options)
+    except ManagerError as error:
+        output.append(str(error))
+    return "\n".join(output)
+
+
+@pytest.mark.slow
+def test_migration_when_keys_of_all_types_are_there_then_they_come_and_go_back(
+    nodes: Cluster, target: Any, here: Any
+) -> None:
+    contents = {
+        f"type {data[0]}": encode_dump(value)
+        for data, value in VALUES.items()
+        if not isinstance(value, ExpiringHashValue)  # Redis 7.0 does not know them
+    }
+    for key, dump in contents.items():
+        here.restore(key, 0, dump)
+    here.set("soon", b"\xff\x00", pxat=EXPIRY_MS)
+    here.rpush("list", "x")
+    here.pexpireat("list", EXPIRY_MS)
+    here.function_load("#!lua name=lib\nredis.register_function('one', function() return 1 end)")
+    assert f"{len(contents) + 2} keys can move. Nothing" in run(nodes, target, dry_run=True)
+    assert not names(target)
+    assert "Writes stopped for" in run(nodes, target)
+    assert names(target) == sorted([*contents, "soon", "list"])
+    assert (target.get("soon"), target.pexpiretime("soon")) == (b"\xff\x00", EXPIRY_MS)
+    assert (target.lrange("list", 0, -1), target.pexpiretime("list")) == ([b"x"], EXPIRY_MS)
+    assert target.fcall("one", 1, "k") == 1
+    with pytest.raises(MovedError):
+        here.get("soon")
+    assert "already moved" in run(nodes, target)
+    target.rpush("list", "y")
+    assert "written to since, such as 'list'" in run(nodes, target, back=True)
+    target.rpop("list")
+    assert "serves its keys again" in run(nodes, target, back=True)
+    assert here.get("soon") == b"\xff\x00"
+    assert "no keys have moved" in run(nodes, target, back=True)
+
+
+@pytest.mark.slow
+def test_import_when_one_node_of_a_cluster_is_named_then_the_keys_of_all_shards_come(
+    nodes: Cluster, here: Any, target: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for number in range(100):
+        target.set(f"k{number}", number)
+    for node, came in zip(target.get_primaries(), (100, 0), strict=True):
+        output: list[str] = []
+        nodes.manager.import_from_redis(f"redis://127.0.0.1:{node.port}", output.append)
+        assert output[-1].startswith(f"{came} keys came"), "the record is of the cluster"
+    assert here.dbsize() == 100
+
+
+@pytest.mark.slow
+def test_migration_when_clients_write_all_the_time_then_each_write_is_done_once(
+    nodes: Cluster, target: Any, here: Any
+) -> None:
+    """Also if the primary dies meanwhile. The program goes on in the target."""
+    counts = [0] * 4
+    has_begun, has_moved = threading.Event(), threading.Event()
+
+    def count(number: int) -> None:
+        with nodes.client() as client:
+            add: Callable[..., Any] = client.execute
+            while not has_moved.is_set():
+                try:
+                    add("INCR", f"count {number}")
+                    add("RPUSH", f"list {number}", counts[number])
+                    add("DEL", f"old {number}")
+                    add("SET", f"old {number}", counts[number])
+                except MovedAwayError:
+                    return
+                counts[number] += 1
+                has_begun.set()
+
+    here.mset({f"key {number}": number for number in range(5000)})
+    threads = [threading.Thread(target=count, args=(number,)) for number in range(len(counts))]
+    for thread in threads:
+        thread.start()
+    has_begun.wait()
+    nodes.kill(nodes.primary())
+    output = run(nodes, target)
+    has_moved.set()
+    for thread in threads:
+        thread.join()
+    assert "Writes stopped for" in output
+    assert target.mget_nonatomic(f"key {number}" for number in range(5000)) == [
+        b"%d" % number for number in range(5000)
+    ]
+    for number, done in enumerate(counts):
+        counted = int(target.get(f"count {number}") or 0)
+        assert counted - done in (0, 1), "the last round may have been cut short"
+        assert target.llen(f"list {number}") - done in (0, 1)
+
+
+@pytest.mark.slow
+def test_migration_when_a_batch_session_writes_then_the_target_has_what_was_acknowledged(
+    nodes: Cluster, target: Any, here: Any
+) -> None:
+    """``kvstore.redis`` waits out the pause, and then reports MOVED like redis-py."""
+
+    def count() -> int:
+        done = 0
+        client = kvstore.redis.Redis("127.0.0.1", nodes.address("node2").port)
+        with client, suppress(MovedError):
+            while True:
+                assert client.incr("count") == done + 1
+                done += 1
+        return done
+
+    with ThreadPoolExecutor(1) as pool:
+        counted = pool.submit(count)
+        eventually(lambda: here.get("count"), "the client writes")
+        assert "Writes stopped for" in run(nodes, target)
+
+    assert int(target.get("count")) == counted.result()
+
+
+@pytest.mark.slow
+def test_migration_when_a_shard_has_lost_its_data_then_its_keys_are_copied_again(
+    nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As one without a replica that was restarted. It is noticed even after the comparison."""
+    keys = {f"key {number}": b"%d" % number for number in range(100)}
+    here.mset(keys)
+    switch = migrate._Migration._cut_over
+
+    def restart_and_switch(this: migrate._Migration, processes: Collection[str]) -> None:
+        monkeypatch.undo()
+        with suppress(redis.ConnectionError):
+            target.get_node_from_key("key 1").redis_connection.execute_command("DEBUG", "RESTART")
+        switch(this, processes)
+
+    monkeypatch.setattr(migrate._Migration, "_cut_over", restart_and_switch)
+    output = run(nodes, target)
+    assert "compared again, as" in output and "Writes stopped for" in output
+    assert {key: target.get(key) for key in names(target)} == keys
+
+
+@pytest.mark.slow
+def test_mark_was_forgotten_then_it_comes_again_with_the_next_keys(target: Any) -> None:
+    """Else the next command would take them for somebody else's."""
+    (node, *_) = target.get_primaries()
+    with closing(TargetStore(f"redis://127.0.0.1:{node.port}")) as keys:
+        keys.set_marker("cluster")
+        target.flushall(target_nodes="primaries")
+        keys.write({b"k": KeyCopy(b"1")})
+        assert (keys.read_marker(), target.get("k")) == (b"cluster", b"1")
+
+
+@pytest.mark.slow
+def test_migration_when_something_does_not_fit_then_names_it_and_writes_nothing(
+    nodes: Cluster, target: Any, here: Any
+) -> None:
+    target.set("foreign", "x")
+    here.hset("hash", "field", "x")
+    here.execute_command("HPEXPIREAT", "hash", EXPIRY_MS, "FIELDS", 1, "field")
+    here.set("elsewhere", "x")
+    here.move("elsewhere", 3)
+    output = run(nodes, target)
+    assert (
+        "such as 'foreign'" in output and "keys in database 3" in output and "Redis 7.4" in output
+    )
+    assert names(target) == ["foreign"]
+
+
+@pytest.mark.slow
+def test_migration_when_another_one_is_in_progress_then_it_is_refused(
+    nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The slower one would write old values over new ones in the target."""
+    here.set("k", 1)
+    output: list[str] = []
+    copy = migrate._Migration.run
+
+    def begin_again_and_copy(this: migrate._Migration) -> None:
+        if not output:
+            output.append(run(nodes, target))
+        copy(this)
+
+    monkeypatch.setattr(migrate._Migration, "run", begin_again_and_copy)
+    assert "Writes stopped for" in run(nodes, target)
+    assert "another move to" in output[0] and "is in progress, from 127.0.0.1:" in output[0]
+
+
+@pytest.mark.slow
+def test_migration_when_it_was_interrupted_then_writes_go_on_and_the_next_one_completes_it(
+    nodes: Cluster,
+    target: Any,
+    here: Any,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """What was deleted here since is deleted there too."""
+    here.mset({"a": 1, "b": 1, "c": 1})
+    copy = mock.Mock(side_effect=[None, KeyboardInterrupt])  # before writes stop, and after
+    with monkeypatch.context() as patch:
+        patch.setattr(migrate._Migration, "_copy", copy)
+        with pytest.raises(KeyboardInterrupt):
+            run(nodes, target)
+    here.delete("a")
+    here.incr("b")
+    assert "An earlier move has begun this" in run(nodes, target)
+    assert {key: target.get(key) for key in names(target)} == {"b": b"2", "c": b"1"}

@@ -1,0 +1,327 @@
+"""``--action restore --at`` on real nodes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, NamedTuple
+from unittest.mock import Mock
+
+import pytest
+
+from cluster_manager import ClusterManager, main
+from kvstore.client import KVStoreClient
+from kvstore.manager import recovery_queries
+from kvstore.manager.local_node_registry import LocalNodes
+from kvstore.manager.point_in_time import PointInTimeRestore
+from kvstore.manager.timestamps import format_time
+from kvstore.persistence.snapshots import load_state_from_db_file
+from kvstore.text.progress_reports import ManagerError, silent
+from tests.kvstore.backups.test_point_in_time import write_backup
+from tests.support.member_directories import AHEAD_MS, entries, second, write_member
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
+
+KEYS: Final = 3000
+VALUE: Final = "x" * 400
+
+
+class Accident(NamedTuple):
+    """A cluster in which all keys were deleted, and the last timestamp before that."""
+
+    cluster: Cluster
+    at: str
+    killed: str  # the node that was down meanwhile, and has a gap in its log
+
+
+def write(client: KVStoreClient, first: int, end: int) -> None:
+    client.execute_many([("SET", f"user:{n}", f"{VALUE}{n}") for n in range(first, end)])
+
+
+@pytest.fixture(scope="module")
+def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
+    """The log is so short that most of what is written leaves it at once."""
+    with Cluster(*STEADY_TIMERS, "--backup-every=1h", "--max-log=1MiB") as cluster:
+        cluster.eventually(
+            lambda: all(
+                (cluster.status(n) or {}).get("restorable_since_ms") for n in cluster.node_ids
+            ),
+            "all nodes see a backup",
+        )
+        with cluster.client() as client:
+            write(client, 0, KEYS)
+            cluster.kill(killed := cluster.primary())
+            write(client, KEYS, 2 * KEYS)
+            client.execute("HSET", "user:h", "a", "1", "b", "2")
+            client.execute("SET", "user:ttl", "v", "EX", "3000")
+            client.execute("SET", "other", "v")
+            with client.in_database(3) as third:
+                third.execute("ZADD", "user:z", "1.5", "m")
+            client.flushall()
+            client.execute("SET", "user:1", "since")
+            client.execute("SET", "user:new", "since")
+        cluster.heal()
+        at = time_before_the_deletion(cluster, tmp_path_factory.mktemp("now"))
+        yield Accident(cluster, at, killed)
+
+
+def time_before_the_deletion(cluster: Cluster, directory: Path) -> str:
+    """Find the time as an operator would who does not know it: from a restore of the present state."""
+    output: list[str] = []
+    now = datetime.now(UTC).isoformat()
+    PointInTimeRestore(cluster.manager.restore_places, now, output.append, silent).write_backup(
+        directory / "now", output.append
+    )
+    [found] = re.findall(r"FLUSHALL deleted 6,004 of 6,004 keys.* --at '(.*)'", "\n".join(output))
+    return str(found)
+
+
+def check(client: KVStoreClient) -> None:
+    """All is as it was before the accident, but for ``other``."""
+    found = client.execute_many([("GET", f"user:{n}") for n in range(2 * KEYS)])
+    assert found == [f"{VALUE}{n}".encode() for n in range(2 * KEYS)]
+    assert client.hash_at("user:h").copy() == {"a": 1, "b": 2}
+    assert 2000 < (client.ttl("user:ttl") or 0) <= 3000
+    with client.in_database(3) as third:
+        assert third.execute("ZSCORE", "user:z", "m") == b"1.5"
+
+
+def restore(*args: str | Path) -> int:
+    return main(["--action", "restore", *map(str, args)])
+
+
+def test_restore_when_nothing_runs_then_writes_the_backup_of_that_time(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It says what a person wants to check, and takes the place of an older file."""
+    for name in "ab":
+        write_member(tmp_path / "data", name, entries(1, 30))
+    path = tmp_path / "then.kv"
+    path.write_text("an older one")
+    at = format_time(second(20))
+
+    assert restore("--at", at, "--from", tmp_path / "data", "--to", path) == 0
+
+    output = capsys.readouterr().out.splitlines()
+    assert output[0].startswith(f"The moment is {at}, ")
+    assert output[1:] == [
+        f"The first write after it was at {format_time(second(21))}: SET.",
+        f"{path} holds 1 key, the state after entry 20.",
+    ]
+    assert load_state_from_db_file(path)[1].keys.get(b"k") == b"20"
+
+
+def test_restore_when_another_cluster_has_the_usual_place_then_looks_only_at_its_own(
+    tmp_path: Path,
+) -> None:
+    nodes = LocalNodes(None, 7000, tmp_path, ["--backup-every=1h"])
+    assert nodes.restore_directories == (tmp_path, tmp_path / "backups")
+    nodes = LocalNodes(None, 7000, tmp_path, ["--backup-to=/srv/shared"])
+    assert nodes.restore_directories == (tmp_path, Path("/srv/shared"))
+
+
+def test_restore_when_the_time_is_out_of_range_then_says_what_is_available(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """An older file stays as it is."""
+    for name in "ab":
+        write_member(tmp_path / "data", name, entries(1, 10), entries(13, 30))
+    path = tmp_path / "then.kv"
+    path.write_text("an older one")
+    where = ("--to", path, "--from", f"{tmp_path / 'data'},{tmp_path}")
+
+    def refusal(at: str, status: int = 1) -> str:
+        assert restore("--at", at, *where) == status
+        return capsys.readouterr().err
+
+    assert "expected a time" in refusal("noon", 2)
+    assert "in the future" in refusal("2100-01-01 00:00")
+    early = refusal(format_time(second(0) - 10**6))
+    assert f"These periods can be restored:\n  {format_time(second(0) - AHEAD_MS)} to " in early
+    assert "a part of the log before that moment is missing" in refusal(format_time(second(20)))
+    assert path.read_text() == "an older one"
+    assert sorted(each.name for each in tmp_path.glob("then*")) == ["then.kv"]
+
+
+def test_restore_when_no_backup_was_made_since_the_last_one_then_says_that_one_is_needed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The log of a restored cluster begins with the backup, not with the first entry."""
+    old = tmp_path / "before-restore"
+    for name in "ab":
+        write_member(old, name, entries(1, 30), cluster="old")
+        write_member(tmp_path, name, entries(1, 2), entries(31, 40), cluster="new")
+    for path in tmp_path.glob("*/*.kept"):
+        path.unlink()
+    for path in old.glob("*/log-*"):
+        os.utime(path, (second(30) / 1000,) * 2)
+    where = ("--to", tmp_path / "then.kv", "--from", f"{tmp_path},{old}")
+
+    assert restore("--at", format_time(second(35)), *where) == 1
+    assert "after the next backup will be covered" in capsys.readouterr().err
+    assert restore("--at", format_time(second(0) - 10**6), *where) == 1
+    assert "next backup" not in capsys.readouterr().err
+
+
+def test_restore_when_an_older_backup_is_all_there_is_then_names_none_of_another_cluster(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Several clusters may share the folder. Without data of ours, a person has to know whose it is."""
+    data, backups = tmp_path / "data", tmp_path / "backups"
+    backups.mkdir()
+    for name in "ab":
+        write_member(data, name, entries(1, 10), entries(13, 30))
+    ours = backups / "kv-20200101T000000Z-c.backup"
+    assert restore("--at", format_time(second(5)), "--from", data, "--to", ours) == 0
+    for path in data.glob("*/*.kept"):
+        path.unlink()
+    names = ("20200101T000000Z-x", "20200102T000000Z-x", "20200103T000000Z-y")
+    others = [backups / f"kv-{name}.backup" for name in names]
+    for path in others:
+        path.touch()
+
+    assert restore("--at", format_time(second(9)), "--from", f"{data},{backups}") == 1
+    assert f"The last backup before it is {ours}: " in capsys.readouterr().err
+
+    assert restore("--at", format_time(second(9)), "--from", backups) == 1
+    output = capsys.readouterr().err
+    assert output.endswith(f"FILE\n  {ours}\n  {others[1]}\n  {others[2]}\n")
+
+
+def test_restore_when_the_nodes_were_configured_by_variables_then_looks_where_they_write_backups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nodes get the variables of the manager, but not those for clients."""
+    monkeypatch.setenv("KV_TLS_CA", "ca.pem")
+    assert ClusterManager(data_dir=tmp_path).restore_places == (tmp_path, tmp_path / "backups")
+    monkeypatch.setenv("KV_BACKUP_TO", "/srv/shared")
+    assert ClusterManager(data_dir=tmp_path).restore_places == (tmp_path, Path("/srv/shared"))
+
+
+@pytest.mark.parametrize(
+    ("term", "index", "outcome"),
+    [
+        (1, 30, "the state after entry 30"),
+        (1, 31, "entry 31, which the log here lacks"),
+        (2, 30, "entry 30, which the log here lacks"),  # another primary has replaced it
+        (1, 29, "not sure yet"),
+    ],
+)
+def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    term: int,
+    index: int,
+    outcome: str,
+) -> None:
+    write_member(tmp_path, "a", entries(1, 30))
+    monkeypatch.setattr(recovery_queries, "_last_committed_entry", lambda *_: ("b", term, index))
+    monkeypatch.setattr(recovery_queries, "CATCH_UP_S", 0)
+    path = tmp_path / "then.kv"
+
+    status = restore("--at", format_time(second(40)), "--from", tmp_path / "a", "--to", path)
+
+    assert outcome in "".join(capsys.readouterr())
+    assert (status == 0) == path.exists() == ((term, index) == (1, 30))
+
+
+@pytest.mark.parametrize("at", [28, 40])
+def test_restore_when_all_nodes_are_dead_then_names_the_latest_time_that_works(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, at: int
+) -> None:
+    write_member(tmp_path, "a", entries(1, 30))
+    write_backup(tmp_path, 25)
+    (tmp_path / "backups" / "kv-25-c.backup").rename(tmp_path / "a" / "state.db")
+    monkeypatch.setattr(
+        recovery_queries, "_status", Mock(side_effect=ManagerError("no node answers"))
+    )
+    files = "--from", tmp_path / "a", "--to", tmp_path / "then.kv"
+
+    assert restore("--at", format_time(second(at)), *files) == 1
+
+    output, latest = capsys.readouterr().err, format_time(second(26) - 1)
+    assert f"--at '{latest}'" in output and "Lost quorum" in output
+    assert restore("--at", latest, *files) == 0
+
+
+@pytest.mark.cluster
+def test_restore_when_only_one_nodes_directory_is_at_hand_then_asks_the_cluster(
+    accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """As on a machine of a real cluster: there is no record of a manager either."""
+    cluster, path = accident.cluster, tmp_path / "look.kv"
+    backups = cluster.manager.restore_places[1]
+    endpoints = ["--endpoints", str(cluster.address("node1"))]
+    for node_id, more in zip(cluster.others(accident.killed), ([], endpoints), strict=True):
+        with cluster.client() as client:
+            client.execute("SET", "last", node_id)
+        where = "--from", f"{cluster.node(node_id).directory},{backups}", "--data-dir", tmp_path
+
+        assert restore("--at", datetime.now(UTC).isoformat(), "--to", path, *where, *more) == 0
+
+        assert load_state_from_db_file(path)[1].keys.get(b"last") == node_id.encode()
+        assert "FLUSHALL deleted 6,004" in capsys.readouterr().out
+
+
+@pytest.mark.cluster
+def test_restore_when_the_backup_is_on_another_machine_then_names_its_node(
+    accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster, at, _ = accident
+    ignored = shutil.ignore_patterns("*.kept")
+    shutil.copytree(cluster.node("node1").directory, tmp_path / "node1", ignore=ignored)
+
+    assert restore("--at", at, "--to", tmp_path / "look.kv", "--data-dir", tmp_path) == 1
+
+    other = cluster.others(accident.killed)[0]
+    assert f"{other} ({cluster.address(other)})" in capsys.readouterr().err
+
+
+@pytest.mark.cluster
+def test_restore_when_only_some_keys_are_wanted_then_restores_them_while_the_cluster_runs(
+    accident: Accident,
+) -> None:
+    """What was written since under other keys stays. Done again, it changes nothing."""
+    cluster, at, _ = accident
+    output: list[str] = []
+    with cluster.client() as client:
+        cluster.manager.restore_keys("user:*", at, report=output.append)
+        check(client)
+        assert client.get("other") is None
+        assert client.get("user:new") == "since"
+        cluster.manager.restore_keys("user:*", at, report=output.append)
+        client.execute("DEL", "user:h")
+        cluster.manager.restore_keys("user:h", at, report=output.append)
+
+    summary = [line for line in output if "put back" in line]
+    rest = "Left as they are: 0 that have expired since, 1 that were not there then."
+    assert summary == [
+        f"6,003 keys put back; 0 had not changed. {rest}",
+        f"0 keys put back; 6,003 had not changed. {rest}",
+        f"1 key put back; 0 had not changed. {rest.replace('1 that', '0 that')}",
+    ]
+    with pytest.raises(ManagerError, match="no key matches 'usr:"):
+        cluster.manager.restore_keys("usr:*", at, report=silent)
+
+
+@pytest.mark.cluster
+def test_restore_when_all_was_deleted_after_a_failover_then_a_new_cluster_is_as_before(
+    accident: Accident,
+) -> None:
+    """A second restore can go back further, into the time of the old cluster."""
+    cluster, at, _ = accident
+    with pytest.raises(ManagerError, match=r"cluster_manager\.py stop"):
+        cluster.manager.restore_to_time(at, force=True, report=silent)
+    cluster.manager.stop(silent)
+
+    for _ in range(2):
+        cluster.manager.restore_to_time(at, force=True, report=silent)
+        with cluster.client() as client:
+            check(client)
+            assert client.get("other") == "v"
+            assert client.get("user:new") is None
+        cluster.manager.stop(silent)

@@ -1,0 +1,237 @@
+"""A cluster that is seen and changed through its client ports only."""
+
+from __future__ import annotations
+
+import json
+import socketserver
+import subprocess
+import threading
+from collections.abc import Iterator
+
+import psutil
+import pytest
+
+from cluster_manager import ManagerError, main
+from kvstore.cli import subcommands
+from kvstore.client.login import Login
+from kvstore.manager import local_node_registry
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.settings.address import Address
+from tests.kvstore.manager.managed import Cluster, FakeTimeoutClock, command, run
+from tests.raft.support.waits import eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
+
+
+def endpoints(cluster: Cluster, *node_ids: str) -> str:
+    """The addresses of some nodes, as arguments for the program."""
+    return ",".join(str(cluster.node(node_id).address) for node_id in node_ids)
+
+
+# ---- From another machine ------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_status_when_one_endpoint_is_given_then_shows_all_members(cluster: Cluster):
+    """Pids and memory are not known, because only the node's own host can see them."""
+    argv = ("--action", "status", "--endpoints", endpoints(cluster, "node2"))
+
+    done = run(*argv, "--json")
+
+    status = json.loads(done.stdout)
+    assert done.returncode == 0
+    assert (status["healthy"], status["degraded"], status["primary"]) == (True, False, "node1")
+    assert [node["node_id"] for node in status["nodes"]] == ["node1", "node2", "node3"]
+    assert {(node["voter"], node["pid"]) for node in status["nodes"]} == {(True, None)}
+
+    cluster.kill_node("node3")
+    degraded = run(*argv)
+    cluster.kill_node("node1")
+    unhealthy = run(*argv)
+
+    assert degraded.returncode == 0
+    assert (
+        "Degraded: no answer from node3.\nnode1 is primary; 2 of 3 nodes tolerate 0 failures."
+        in degraded.stdout
+    )
+    assert unhealthy.returncode == 1
+    address = str(cluster.node("node3").address)
+    assert f"node3 does not answer at {address}: Connection refused." in unhealthy.stdout
+
+
+@pytest.mark.cluster
+def test_status_when_some_nodes_are_of_another_host_then_the_manager_counts_them(cluster, make):
+    """The nodes of a majority may run on several hosts, each with a manager."""
+    far = psutil.Process(cluster.status().node("node3").pid)
+    here = make(nodes=None)
+    here._local.unrecord_node(here.node("node3"), "elsewhere")  # its process keeps running
+    assert [node.node_id for node in here.nodes] == ["node1", "node2"]
+
+    status = here.status()
+    far.kill()
+
+    assert status.failures_tolerated == 1
+    assert {node.node_id for node in status.nodes if not node.managed} == {"node3"}
+
+
+def test_status_when_no_endpoint_answers_then_names_them(monkeypatch, capsys, nobody):
+    """Their addresses are all that is known. The login is that of the URL, as in other programs."""
+    used: list[Login] = []
+    monkeypatch.setattr(subcommands, "use_login", used.append)
+
+    assert main(["--action", "status", "--endpoints", f"rediss://{nobody}"]) == 1
+
+    assert f"{nobody} does not answer: Connection refused." in capsys.readouterr().out
+    assert used[0].speaks_tls
+
+
+class Locked(socketserver.StreamRequestHandler):
+    """A node that answers everybody with the same refusal."""
+
+    def handle(self) -> None:
+        message = self.server.message  # type: ignore[attr-defined]
+        self.wfile.write(json.dumps({"code": "AUTH", "message": message}).encode() + b"\n")
+
+
+@pytest.fixture
+def locked() -> Iterator[socketserver.TCPServer]:
+    with socketserver.TCPServer(("127.0.0.1", 0), Locked) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ("Authentication required.", "Authentication required (set KV_PASSWORD_FILE to the file"),
+        ("this port speaks TLS", "this port speaks TLS (to use TLS, set KV_TLS_CA"),
+        ("give it a --password-file", "refuses access: give it a --password-file."),
+    ],
+)
+def test_status_when_a_node_does_not_let_us_in_then_names_the_variable(
+    locked, capsys, tmp_path, message: str, shown: str
+):
+    """Whether the cluster is healthy is not known then."""
+    locked.message = message
+    where = ["--endpoints", str(Address(*locked.server_address))]
+
+    assert main(["--action", "status", *where]) == 1
+    assert main(["--action", "backup", "--to", str(tmp_path / "b"), *where]) == 1
+
+    captured = capsys.readouterr()
+    assert shown in " ".join(captured.out.split())
+    assert "Not known: the nodes answer, but refuse access." in captured.out
+    assert "no access" in captured.out
+    assert "no answer" not in captured.out
+    assert f"refuses access: {message.rstrip('.')}" in captured.err
+
+
+@pytest.mark.slow
+def test_status_when_the_authority_is_missing_then_names_the_file(locked, monkeypatch):
+    """It is our file, and no node's fault."""
+    monkeypatch.setenv("KV_TLS_CA", "missing.pem")
+
+    done = run("--action", "status", "--endpoints", str(Address(*locked.server_address)))
+
+    assert done.returncode == 1
+    assert "a file for TLS is missing: missing.pem (see KV_TLS_CA" in done.stderr
+
+
+def test_backup_when_a_survivor_is_named_then_the_login_is_the_callers(
+    monkeypatch, tmp_path, capsys, nobody
+):
+    """No cluster is recorded here, so there are no flags that would know better."""
+    monkeypatch.setenv("KV_TLS_CA", "missing.pem")
+    monkeypatch.chdir(tmp_path)
+    used: list[Login] = []
+    monkeypatch.setattr(local_node_registry, "use_login", used.append)
+
+    assert main(["--action", "backup", "--to", "b", "--from-node", nobody]) == 1
+
+    assert "Connection refused" in capsys.readouterr().err
+    assert {login.speaks_tls for login in used} == {True}
+
+
+def test_backup_when_there_is_no_primary_then_names_the_way_to_save_a_survivor(
+    capsys, tmp_path, nobody
+):
+    """A cluster that has lost its majority needs a backup most."""
+    path = str(tmp_path / "backup.kv")
+
+    assert main(["--action", "backup", "--to", path, "--endpoints", nobody]) == 1
+
+    assert "--from-node" in capsys.readouterr().err
+
+
+@pytest.mark.cluster
+def test_wait_when_a_node_is_missing_then_returns_once_all_are_back(cluster: Cluster):
+    """After that it is safe to restart the next machine."""
+    where = endpoints(cluster, "node1", "node2")
+    cluster.kill_node("node2")
+    waiting = subprocess.Popen(
+        command("--action", "status", "--wait", "--endpoints", where), stdout=subprocess.PIPE
+    )
+    clock = FakeTimeoutClock("node2 does not answer")
+    operator = ClusterOperator([cluster.node("node1").address], clock=clock)
+    with pytest.raises(ManagerError, match="not ready in time: node2 does not answer"):
+        operator.await_ready(progress=clock.progress)
+    assert waiting.poll() is None
+
+    cluster.start_node("node2")
+    stdout, _ = waiting.communicate(timeout=WAIT_TIMEOUT_S)
+
+    assert waiting.returncode == 0
+    assert b"Healthy: " in stdout
+
+
+@pytest.mark.cluster
+def test_changes_when_endpoints_are_given_then_are_made_from_any_machine(cluster: Cluster):
+    """Another node leads, and a member is removed. Its process then ends by itself."""
+    where = ("--endpoints", endpoints(cluster, "node3"))
+
+    moved = run("--action", "failover", "--to", "node2", *where)
+    removed = run("--action", "remove", "--node-id", "node1", *where)
+    refused = run("--action", "remove", "--node-id", "node9", *where)
+
+    assert moved.stdout == "node2 is the primary now, in place of node1.\n"
+    assert removed.stdout == "node1 is no longer a member.\n2 nodes tolerate 0 failures.\n"
+    assert "there is no node9 in this cluster of node2, node3" in refused.stderr
+    eventually(lambda: cluster.running() == ["node2", "node3"], "node1 has exited")
+
+
+@pytest.mark.cluster
+def test_monitor_when_endpoints_are_given_then_reports_what_changes(cluster: Cluster):
+    """Each line has its time. Nothing is restarted, because no process is in reach."""
+    argv = ("--action", "monitor", "--endpoints", endpoints(cluster, "node1"))
+    watching = subprocess.Popen(command(*argv), stdout=subprocess.PIPE, text=True)
+    assert watching.stdout is not None
+    lines = iter(watching.stdout.readline, "")
+    try:
+        assert any("Healthy: node1 is primary; 3 nodes" in line for line in lines)
+        cluster.kill_node("node3")
+        line = next(line for line in lines if "Degraded" in line)
+    finally:
+        watching.kill()
+        watching.communicate()
+
+    assert "node3 does not answer" in line
+    time, *_ = line.split()
+    assert len(time) == len("2026-12-17T18:30:00.123+00:00")
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        (["--action", "start"], "start needs the host itself, so run it there"),
+        (["--action", "replace", "--node-id", "n"], "--action remove takes a lost node out"),
+        (["--action", "status", "--nodes", "3"], "not for --endpoints"),
+        (["--action", "status", "--", "--fsync", "no"], "not for --endpoints"),
+    ],
+)
+def test_endpoints_when_the_rest_is_for_this_host_then_says_so(argv, message, capsys, nobody):
+    """Processes can only be started and stopped where they run."""
+    with pytest.raises(SystemExit) as caught:
+        main(["--endpoints", nobody, *argv])
+
+    assert caught.value.code == 2
+    assert message in " ".join(capsys.readouterr().err.split())

@@ -1,0 +1,192 @@
+"""A program that this Python can't run says why in one sentence."""
+
+from __future__ import annotations
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvstore.startup import PACKAGES, PROGRAMS
+from kvstore.version import VERSION
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.slow
+
+SCRIPTS: Final = [name for name in PROGRAMS if name.endswith(".py")]
+# The names that programs import from the standard library, and Python 3.10 does not have.
+OLD_PYTHON: Final = """
+import datetime, enum, runpy, sys, typing
+del datetime.UTC, enum.StrEnum, typing.Self
+sys.modules["tomllib"] = None
+sys.version_info = (3, 10, 13, "final", 0)
+sys.argv = [sys.argv[1]]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+# As the scripts that pip installs, which find other packages before ours.
+INSTALLED: Final = """
+import importlib, sys
+sys.argv = [sys.argv[1]]
+importlib.import_module(sys.argv[0].replace("kv-cluster", "cluster_manager").replace("-", "_"))
+"""
+
+
+def run(*argv: object, path: Path = ROOT) -> subprocess.CompletedProcess[str]:
+    """A new Python that looks for modules in ``path``, then here."""
+    return subprocess.run(
+        [sys.executable, *map(str, argv)],
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": f"{path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize("name", [*SCRIPTS, "kvstore/__init__.py", "kvstore/startup.py"])
+def test_what_an_old_python_reads_has_nothing_that_it_does_not_know(name: str) -> None:
+    """A newer statement would end it with a SyntaxError, before the first line runs."""
+    ast.parse((ROOT / name).read_text(), feature_version=(3, 8))
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_program_when_python_is_too_old_then_says_so_in_a_line(script: str) -> None:
+    done = run("-c", OLD_PYTHON, script)
+
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"{script}: Python 3.11 or newer is needed, and ")
+    assert done.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_program_says_its_version(script: str) -> None:
+    assert run(script, "--version").stdout == f"{script} {VERSION}\n"
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_program_when_python_leaves_its_directory_out_then_finds_its_packages(
+    script: str, tmp_path: Path
+) -> None:
+    """As with PYTHONSAFEPATH=1, too."""
+    done = subprocess.run(
+        [sys.executable, "-I", ROOT / script, "--version"],
+        cwd=tmp_path,
+        capture_output=True,
+        check=False,
+    )
+
+    assert done.stdout.decode() == f"{script} {VERSION}\n", done.stderr
+
+
+@pytest.mark.parametrize(
+    ("program", "file", "text"),
+    [
+        ("kv-cluster", "raft/__init__.py", "import pkg_resources_of_old"),
+        ("kv-store-server", "raft.py", ""),
+    ],
+)
+def test_program_when_another_package_has_a_name_of_ours_then_names_it(
+    program: str, file: str, text: str, tmp_path: Path
+) -> None:
+    """PyPI has a package called ``raft``, and users have modules of their own."""
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text(text)
+
+    done = run("-c", INSTALLED, program, path=tmp_path)
+
+    name = file.partition("/")[0].removesuffix(".py")
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"{program}: {tmp_path / file} is another package named {name}")
+    assert done.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "lacks", "file"),
+    [
+        ("benchmarks.compare", "compare.py", "psutil", "requirements.txt"),
+        ("benchmarks.overload", "overload.py", "redis", "requirements-dev.txt"),
+        ("tests.cluster.chaos", "chaos", "redis", "requirements-dev.txt"),
+        ("tests.simulated.consensus.batch", "batch.py", "coverage", "requirements-dev.txt"),
+    ],
+)
+def test_developers_program_when_a_package_is_missing_then_says_what_to_install(
+    module: str, name: str, lacks: str, file: str, tmp_path: Path
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules['{lacks}'] = None")
+    done = run("-m", module, path=tmp_path)
+
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"{name}: this Python has no {lacks}: pip install -r {file}, or")
+    assert done.stderr.count("\n") == 1
+
+
+def test_developers_program_when_another_program_is_missing_then_names_it() -> None:
+    """Other files that are missing are a fault of the program."""
+    start = "import benchmarks, subprocess; subprocess.run(['no-such-server'])"
+    assert run("-c", start).stderr == (
+        "-c: this needs the program no-such-server: install it, or add its directory to PATH\n"
+    )
+    assert "Traceback" in run("-c", "import benchmarks; open('no-such-file')").stderr
+
+
+def test_client_library_when_the_application_has_a_module_raft_then_names_it(
+    tmp_path: Path,
+) -> None:
+    """The application sees an ImportError, as for any package."""
+    (tmp_path / "raft.py").touch()
+    done = run("-c", "from kvstore import KVStoreClient", path=tmp_path)
+
+    last = done.stderr.splitlines()[-1]
+    assert last.startswith(f"ImportError: {tmp_path}/raft.py is another package named raft")
+
+
+@pytest.mark.parametrize(
+    ("left", "code"),
+    [
+        ("", "import kv_client"),
+        ("", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
+        ("__pycache__", "from kvstore import KVStoreClient"),
+        ("__init__.py", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
+    ],
+)
+def test_installed_store_when_the_library_took_its_raft_away_then_says_how_to_repair_it(
+    tmp_path: Path, left: str, code: str
+) -> None:
+    """After durable-raft was uninstalled, or another version of it installed. ``raft`` on PyPI is not ours."""
+    for name in ("kvstore", "kv_client.py", "kv_store_server.py"):
+        copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
+        copy(ROOT / name, tmp_path / name)
+    if left:
+        (tmp_path / "raft/__pycache__").mkdir(parents=True)
+    if left == "__init__.py":
+        (tmp_path / "raft/__init__.py").write_text(f'{PACKAGES["raft"]}"""')
+
+    done = subprocess.run(
+        [sys.executable, "-ES", "-c", code],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.stderr.endswith(" -m pip install --force-reinstall --no-deps .\n")
+    assert "durable-raft" in done.stderr and "pip install raft" not in done.stderr
+
+
+def test_program_that_needs_only_the_errors_loads_little() -> None:
+    """Such as a service that turns them into answers of its own."""
+    done = run(
+        "-c",
+        "import importlib.util, sys, typing; before = {*sys.modules}; import kvstore.errors;"
+        "print(*sorted(m for m in {*sys.modules} - before if 'importlib' not in m))",
+    )
+
+    assert done.stdout.split() == [
+        *("__future__", "kvstore", "kvstore.aliases", "kvstore.errors", "kvstore.startup"),
+        *("raft", "raft.core", "raft.core.errors", "raft.util", "raft.util.aliases"),
+    ]

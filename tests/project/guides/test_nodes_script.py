@@ -1,0 +1,169 @@
+"""deploy/nodes.sh stops at the first fault, and says what it is. The programs that it calls are stubs here.
+
+``test_guides.py`` and ``tests/compatibility/releases/test_rollback.py`` run the script against real nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.slow
+
+# It logs each call, and fails if the call contains $FAILING. A backup's content is its last entry.
+STUB = """#!/bin/bash
+call="${0##*/} $*"
+echo "$call" >> calls
+[ -e loading ] && [ "$(grep -c load-progress calls)" = "$(cat loading)" ] && FAILING="no call"
+case $call in
+    *"$FAILING"*) echo "the cluster was not ready in time: one is loading" >&2; exit 1 ;;
+    *load-progress*) [ -e loading ] && echo "7 $(grep -c load-progress calls) $(cat loading)" ;;
+    *is-active*) [ ! -e exited ] ;;
+    "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
+    "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
+    "kv-cluster status --wait --json"*) echo "  \\"failures_tolerated\\": $(cat tolerated),"; exit 1 ;;
+    ssh*"mv -T"*) bash -c "${2//\\/var\\/lib/$PWD}" ;;
+    "rclone lsf"*) printf '%s\\n' kv-1-ours kv-2-ours kv-3-other ;;
+    "rclone copyto bucket/kv-2-ours"*) echo 10 > $3 ;;
+esac
+"""
+
+
+@pytest.fixture
+def admin(tmp_path: Path) -> Path:
+    for name in ("bin", "nodes", "certs/one"):
+        (tmp_path / name).mkdir(parents=True)
+    for name in ("calls", "kv-store.toml", "a.kv"):
+        (tmp_path / name).touch()
+    (tmp_path / "tolerated").write_text("1")
+    for name in ("git", "kv-cluster", "rclone", "scp", "ssh"):
+        (tmp_path / "bin" / name).write_text(STUB)
+        (tmp_path / "bin" / name).chmod(0o755)
+    return tmp_path
+
+
+def run(admin: Path, arguments: str, failing: str = "no call") -> subprocess.CompletedProcess[str]:
+    environ = {"PATH": f"{admin}/bin:{os.defpath}", "FAILING": failing}
+    command = [ROOT / "deploy/nodes.sh", *arguments.split()]
+    return subprocess.run(command, cwd=admin, env=environ, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["", "start one", "upgrade HEAD", "restore-alone a.kv one two", "configure one -n"]
+)
+def test_script_when_arguments_are_wrong_then_it_only_prints_its_usage(admin: Path, arguments: str):
+    done = run(admin, arguments)
+
+    assert (done.returncode, done.stderr) == (2, run(admin, "restore --help").stdout)
+    assert not (admin / "calls").read_text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "failing", "error", "never_called"),
+    [
+        ("install one two", "no call", "two has no certificate", "ssh"),
+        (
+            "configure one two",
+            "--check-config",
+            "one refuses the new settings",
+            "systemctl restart",
+        ),
+        ("configure one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
+        ("configure one two", "two set -e; \n", "two refuses", "systemctl restart"),
+        ("upgrade HEAD one two", "--check-config", "refuses the settings", "rm -rf kvstore"),
+        ("upgrade HEAD one two", "root@two", "no node was restarted", "systemctl restart"),
+        ("upgrade typo one", "cat-file", "no commit typo", "ssh"),
+        ("upgrade HEAD one", " archive ", "could not install", "rm -rf"),
+        ("upgrade HEAD one two", "pip install", "could not install", "systemctl restart"),
+        ("upgrade HEAD one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
+        ("restore a.kv one two", "verify", "not an intact backup", "ssh"),
+        ("restore a.kv one two", "root@two", "No node was stopped", "systemctl"),
+        ("restore a.kv one two", "systemctl stop", "No data was moved", "mv -T"),
+        ("restore a.kv one two", "mv -T", "Do not start its node", "systemctl enable"),
+        ("restore a.kv one two", "status --wait", "has not finished", "rm -f"),
+        ("keep-newer a.kv bucket", "status --json", "no node answers", "rclone"),
+        ("keep-newer a.kv bucket", "lsf", "found no backup", "copyto"),
+    ],
+)
+def test_script_when_a_step_fails_then_it_goes_no_further(
+    admin: Path, arguments: str, failing: str, error: str, never_called: str
+):
+    done = run(admin, arguments, failing)
+
+    assert done.returncode == 1
+    assert error in done.stderr
+    assert never_called not in (admin / "calls").read_text()
+
+
+@pytest.mark.parametrize(
+    ("entry", "files"), [(9, {"a.kv": 10, "a.kv.survivor": 9}), (11, {"a.kv": 11})]
+)
+def test_keep_newer_keeps_the_file_with_the_later_entry(
+    admin: Path, entry: int, files: dict[str, int]
+):
+    (admin / "a.kv").write_text(str(entry))
+
+    assert run(admin, "keep-newer a.kv bucket").returncode == 0
+    assert {path.name: int(path.read_text()) for path in admin.glob("a.kv*")} == files
+
+
+@pytest.mark.parametrize("command", ["configure", "upgrade HEAD"])
+def test_script_when_no_node_may_fail_then_it_changes_only_one_that_is_stopped(
+    admin: Path, command: str
+):
+    (admin / "tolerated").write_text("0")
+
+    assert "nothing was changed" in run(admin, f"{command} one").stderr
+    assert "restart" not in (admin / "calls").read_text()
+    assert run(admin, f"{command} one", failing="is-active").returncode == 0
+
+
+def test_restore_when_repeated_after_half_a_move_then_the_old_data_is_in_one_directory(admin: Path):
+    for path in (admin / "kv-store.before-unfinished/log", admin / "kv-store/state.db"):
+        path.parent.mkdir()
+        path.touch()
+
+    assert run(admin, "restore a.kv one").returncode == 0
+    (old,) = admin.glob("kv-store.before-*")
+    assert {path.name for path in old.iterdir()} == {"log", "state.db"}
+
+
+@pytest.mark.parametrize("command", ["configure", "upgrade HEAD", "restore a.kv"])
+def test_wait_names_its_node_and_its_reason_once(admin: Path, command: str):
+    said = run(admin, f"{command} one", failing="--wait --timeout").stdout
+
+    assert "Waiting until one has loaded its data" in said
+    assert said.count("Still waiting: one is loading\n") == 1
+
+
+def test_wait_goes_on_for_as_long_as_the_node_loads_more(admin: Path):
+    (admin / "loading").write_text(
+        "100"
+    )  # The load takes this many rounds, and a stuck node gets 60.
+
+    done = run(admin, "configure one", failing="--wait --timeout")
+
+    assert done.returncode == 0
+    assert "Still waiting: one is loading its data: 99%, about 0 s left\n" in done.stdout
+
+
+def test_wait_ends_when_the_node_has_exited(admin: Path):
+    (admin / "exited").touch()
+
+    done = run(admin, "configure one", failing="--wait --timeout")
+
+    assert "The node on one does not run" in done.stderr
+    assert (admin / "calls").read_text().count("--wait --timeout") == 1
+
+
+@pytest.mark.parametrize("command", ["install", "upgrade HEAD"])
+def test_code_is_compiled_before_it_is_put_in_place(admin: Path, command: str):
+    assert run(admin, f"{command} one").returncode == 0
+
+    calls = (admin / "calls").read_text()
+    assert calls.index("compileall -q next/kvstore next/raft") < calls.index("cp -a next/.")

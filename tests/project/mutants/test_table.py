@@ -1,0 +1,47 @@
+"""The table of mutants fits today's source and tests, and CI runs its seeds."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+from tests.project.mutants.runner import CI_SEEDS
+from tests.project.mutants.table import MUTANTS
+from tests.simulated.consensus.simulator import run
+from tests.support.program import ROOT
+
+
+def test_every_mutant_still_fits_the_source() -> None:
+    """A change of the source that moves a mutant's place has to change the mutant too."""
+    misfits = []
+    for mutant in MUTANTS:
+        try:
+            mutant.mutate_source(ROOT)
+        except (OSError, ValueError) as error:
+            misfits.append(f"{mutant.name}: {error}")
+
+    assert not misfits
+
+
+@pytest.mark.slow
+def test_every_mutant_is_valid_python() -> None:
+    for mutant in MUTANTS:
+        ast.parse(mutant.mutate_source(ROOT), filename=mutant.name)
+
+
+def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:
+    names = [mutant.name for mutant in MUTANTS]
+    assert len(set(names)) == len(names)
+    assert all(mutant.test or mutant.seed is not None for mutant in MUTANTS)
+    for test in {mutant.test for mutant in MUTANTS} - {""}:
+        file, _, name = test.partition("::")
+        assert re.search(rf"^def {name}\(", (ROOT / file).read_text(), re.MULTILINE), test
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", CI_SEEDS)
+def test_simulation_of_a_mutants_seed_breaks_no_invariant(seed: int) -> None:
+    """These histories are known to show mistakes, so they are the ones that CI runs."""
+    run(seed)

@@ -1,0 +1,682 @@
+"""Rules for the code and its pages: layers, purity, names, documentation.
+
+Nothing here runs the product: modules are read as syntax trees. The exceptions of a rule are listed
+beside it, each with its reason.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from functools import cache
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.support.program import ROOT, sources
+
+# Imports run downwards only: the programs, the packages of ``kvstore`` in this order, its own modules,
+# ``raft``.
+PACKAGES: Final = """
+    cli testing manager
+    http connections execution daemon watchdog bootstrap server_commands client_state service
+    backups in_place_of_redis peers memory overload statistics scripts feeds access persistence state
+    django redis proxy failover client
+    health in_place_of_redis.readers system settings commands data protocol text
+"""
+LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES.split()), "kvstore", "raft")
+# These hand on names of the client library, so they are above all.
+FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
+
+# Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
+TOOLS: Final = (
+    *("kvstore.cli", "kvstore.manager", "kvstore.django", "kvstore.redis", "kvstore.testing"),
+    *("kvstore.proxy", "kvstore.failover", "cluster_manager", "example_client"),
+)
+SHARED: Final = (
+    *("kvstore.access.acl_file", "kvstore.access.users"),  # for ACL files
+    *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
+    *(
+        "kvstore.aliases",
+        "kvstore.errors",
+        "kvstore.health",
+        "kvstore.in_place_of_redis.readers",
+        "kvstore.text",
+        "kvstore.system.keepalive",
+        "kvstore.protocol.timeouts",
+        "kvstore.system.listen_queues",
+        "kvstore.system.log_limit",
+        "kvstore.system.sd_notify",
+        "kvstore.text.progress_reports",
+        "kvstore.startup",
+        "kvstore.version",
+        "kvstore.peers.cluster_secret",
+        "kvstore.system.host_checks",
+        "kvstore.daemon.last_flags",
+        "kvstore.persistence.load_progress",
+        "kvstore.bootstrap.unused_data_dirs",
+    ),
+    *(
+        "kvstore.persistence.snapshots",
+        "kvstore.persistence.state_schema",
+        "kvstore.backups.log_replay",
+        "kvstore.system.background_process",
+    ),  # for backups
+    *(
+        "kvstore.backups.point_in_time",
+        "kvstore.state.store",
+        "kvstore.data.engine.keyspace",
+    ),  # for restores
+    *(
+        "kvstore.data.rdb_value_conversion",
+        "kvstore.data.dump",
+        "kvstore.data.rdb.file_format",
+        "kvstore.data.rdb.serialization",
+    ),  # for exports of those, and imports from Redis
+)
+
+# Packages and modules whose results depend on their input only. A new module in them is pure by default.
+PURE: Final = (
+    *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
+    *("kvstore.state", "raft.core", "raft.apply", "raft.requests"),
+    *("kvstore.persistence.disk_budget", "kvstore.persistence.rewrites", "kvstore.memory.eviction"),
+    *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
+    *("kvstore.bootstrap.bootstrap", "kvstore.bootstrap.bootstrap_answers"),
+    *("raft.transport.frames", "raft.driver.legacy_chunks"),
+)
+NOT_PURE: Final = (
+    # They keep the state on disk.
+    *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
+    # They have the threads and locks around the pure code.
+    "kvstore.state.replica_stream",
+    *("raft.apply.applier", "raft.requests.pending"),
+    # Tools and nodes share it, so it lies below both.
+    "kvstore.protocol.line_client",
+    # They concern one process: its memory, its durations, and request ids seeded by its boot id.
+    *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
+)
+IMPURE_IMPORTS = {
+    *("asyncio", "concurrent", "multiprocessing", "queue", "sched", "subprocess", "threading"),
+    *("select", "selectors", "signal", "socket", "socketserver", "ssl"),
+    *("io", "os", "pathlib", "shutil", "sqlite3", "sys", "tempfile"),
+    *("datetime", "time", "random", "secrets", "uuid"),
+}
+IMPURE_ALLOWED = {
+    ("kvstore.data.engine.lru_lfu_tracking", "threading"),  # a lock for one node's own records
+    ("kvstore.state.local.local_state", "threading"),  # and one for its subscriptions
+    ("kvstore.health.node_checks", "datetime"),  # to format a given time
+    ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
+    ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
+    ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
+    ("raft.core.consensus", "random"),  # only as a type (see below)
+    ("kvstore.memory.eviction", "random"),
+    ("raft.core.election_timer", "random"),
+    ("raft.requests.chunked_writes", "random"),
+    ("raft.core.state_machine", "sys"),  # for maxsize
+}
+# ``hash`` of bytes is another number in each process, so nodes would differ.
+IMPURE_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "hash", "id", "new_id"}
+
+SOURCES = list(sources())
+ALL_SOURCES = sorted([*SOURCES, *ROOT.glob("tests/**/*.py"), *ROOT.glob("benchmarks/**/*.py")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("kvstore/*.md")])
+SETTINGS = [ROOT / name for name in ("pyproject.toml", "Makefile", ".ci/run", ".gitignore")]
+
+
+def _name(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+def _module(path: Path) -> str:
+    """``raft.core.consensus`` for raft/core/consensus.py, ``raft`` for raft/__init__.py."""
+    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+MODULES: Final = {_module(path): path for path in SOURCES}
+
+
+@cache
+def _tree(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(), filename=str(path))
+
+
+@cache
+def _imports(path: Path) -> set[str]:
+    """All modules that ``path`` imports, anywhere in the file: ``raft.core.consensus``, ``os``."""
+    names: set[str] = set()
+    for node in ast.walk(_tree(path)):
+        if isinstance(node, ast.Import):
+            names.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            assert node.module and not node.level, f"{_name(path)}: relative import"
+            parts = {f"{node.module}.{alias.name}" for alias in node.names} & set(MODULES)
+            names |= parts or {node.module}
+    return names
+
+
+def _top(names: set[str]) -> set[str]:
+    return {name.partition(".")[0] for name in names}
+
+
+def _is_in(module: str, packages: Sequence[str]) -> bool:
+    """Whether it is one of these modules, or in one of these packages."""
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
+
+
+def _layer(module: str) -> int:
+    if module in FACES:
+        return 0
+    return LAYERS.index(max((x for x in LAYERS if _is_in(module, [x])), key=len, default=LAYERS[0]))
+
+
+TEXTS = [*ALL_SOURCES, *PAGES, *SETTINGS]
+
+
+# ---- Layers ------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_imports_point_downwards() -> None:
+    """No module needs a package above its own."""
+    upwards = [
+        f"{module} imports {name}"
+        for module, path in MODULES.items()
+        for name in _imports(path) & set(MODULES)
+        if _layer(name) < _layer(module)
+    ]
+    assert not upwards
+
+
+@pytest.mark.slow
+def test_modules_import_each_other_without_a_cycle() -> None:
+    """Imports for type checking count too."""
+    graph = {module: _imports(path) & set(MODULES) for module, path in MODULES.items()}
+
+    TopologicalSorter(graph).prepare()  # raises CycleError, which names the cycle
+
+
+@pytest.mark.slow
+def test_packages_import_each_other_without_a_cycle() -> None:
+    graph: dict[Path, set[Path]] = {}
+    for module, path in MODULES.items():
+        if module not in FACES:
+            imported = {MODULES[name].parent for name in _imports(path) & set(MODULES)}
+            graph.setdefault(path.parent, set()).update(imported - {path.parent})
+
+    TopologicalSorter(graph).prepare()
+
+
+@pytest.mark.slow
+def test_tools_import_nothing_that_runs_in_a_node() -> None:
+    """The manager and the client reach nodes only as any program can."""
+    inside = [
+        f"{module} imports {name}"
+        for module, path in MODULES.items()
+        if _is_in(module, TOOLS)
+        for name in _imports(path)
+        if _is_in(name, ["kvstore"]) and not _is_in(name, (*TOOLS, *SHARED))
+    ]
+    assert not inside
+
+
+@pytest.mark.slow
+def test_nodes_import_nothing_of_the_client_library() -> None:
+    """What both need, such as the RDB format, belongs in a package below both."""
+    for_clients = (*TOOLS, "kvstore.client")
+    imported = [
+        f"{module} imports {name}"
+        for module, path in MODULES.items()
+        if module == "kv_store_server" or (_layer(module) and not _is_in(module, for_clients))
+        for name in _imports(path)
+        if _is_in(name, for_clients)
+    ]
+    assert not imported
+
+
+def test_store_uses_raft_only_through_its_node() -> None:
+    """What ``RaftNode`` lacks goes into ``raft/internal.py``. Only the log is opened before there is a node."""
+    store = [path for module, path in MODULES.items() if not _is_in(module, ("raft", *TOOLS))]
+    reaches_in = re.compile(r"\.driver\b(?!\.bootstrap import)|\bnode\._[a-z]")
+
+    assert not _lines_with(reaches_in, store)
+
+
+def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None:
+    """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/project/test_raft_alone.py``."""
+    allowed = ("raft", "tests.raft", "pytest", "hypothesis", "trustme", *sys.stdlib_module_names)
+    allowed += ("cryptography",)  # it comes with trustme
+    allowed += ("raft_frames",)  # in the text of a program that runs beside version 0.1.0
+    files = sorted(ROOT.glob("tests/raft/**/*.py"))
+    # Not by syntax trees, which take too long for a test that always runs.
+    imported = re.compile(r"^ *(?:from ([\w.]+) import|import ([\w.]+))", re.MULTILINE)
+
+    foreign = [
+        f"{_name(path)} imports {source or module}"
+        for path in files
+        for source, module in imported.findall(path.read_text())
+        if not _is_in(source or module, allowed)
+    ]
+
+    assert files
+    assert not foreign
+
+
+# ---- Private members ---------------------------------------------------------------------------
+
+# These modules use private members of redis-py and Celery that have the same names as some of ours.
+USES_PRIVATES_OF_LIBRARIES: Final = ("kvstore.redis.celery_tools", "kvstore.redis.prober")
+# These are public in spite of their underscore.
+NAMED_TUPLE_MEMBERS: Final = {"_asdict", "_fields", "_make", "_replace"}
+
+
+def _private_members(cls: ast.ClassDef) -> set[str]:
+    """The private methods and fields that a class defines itself."""
+    names = {node.name for node in cls.body if hasattr(node, "name")}
+    for node in ast.walk(cls):
+        match node:
+            case (
+                ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store())
+                | ast.AnnAssign(target=ast.Name(id=name))
+                | ast.Assign(targets=[ast.Name(id=name)])
+            ):
+                names.add(name)
+    return {name for name in names if name.startswith("_") and not name.endswith("__")}
+
+
+@pytest.mark.slow
+def test_no_class_uses_private_members_of_another() -> None:
+    """A class may use its own and those of its bases, also on other instances.
+
+    Code outside of classes may use those of the classes in its module. Members are matched by name.
+    """
+    members: dict[str, set[str]] = {}
+    bases: dict[str, set[str]] = {}
+    for node in (node for path in SOURCES for node in ast.walk(_tree(path))):
+        if isinstance(node, ast.ClassDef):
+            members.setdefault(node.name, set()).update(_private_members(node))
+            names = (ast.unparse(base).partition("[")[0] for base in node.bases)
+            bases.setdefault(node.name, set()).update({*names} - {node.name})
+    ours = set().union(*members.values()) - NAMED_TUPLE_MEMBERS
+
+    def inherited(name: str) -> set[str]:
+        return members.get(name, set()).union(*map(inherited, bases.get(name, ())))
+
+    foreign = []
+    for module, path in MODULES.items():
+        classes = [node for node in _tree(path).body if isinstance(node, ast.ClassDef)]
+        for statement in () if module in USES_PRIVATES_OF_LIBRARIES else _tree(path).body:
+            owners = [statement] if statement in classes else classes
+            allowed = set().union(*(inherited(each.name) for each in owners))
+            foreign += [
+                f"{_name(path)}:{node.lineno}: {ast.unparse(node)}"
+                for node in ast.walk(statement)
+                if isinstance(node, ast.Attribute)
+                and node.attr in ours
+                and node.attr not in allowed
+                if ast.unparse(node.value) not in ("self", "super()")
+            ]
+
+    assert not foreign
+
+
+# ---- Purity ------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_pure_modules_import_nothing_that_touches_the_world() -> None:
+    """The same input gives the same output on every node, and in every simulated run."""
+    impure = {
+        (module, name)
+        for module, path in MODULES.items()
+        if _is_in(module, PURE) and module not in NOT_PURE
+        for name in _top(_imports(path)) & IMPURE_IMPORTS
+    }
+    assert impure == IMPURE_ALLOWED
+    assert all(_top(_imports(MODULES[module])) & IMPURE_IMPORTS for module in NOT_PURE)
+
+
+def _impurity(node: ast.AST) -> bool:
+    """A builtin that does I/O or answers differently in each process, or a use of global chance.
+
+    A module gets its random generator from its caller: ``Random`` may only be a type.
+    """
+    if isinstance(node, ast.Call):
+        return ast.unparse(node.func) in {*IMPURE_CALLS, "random.Random", "Random"}
+    if isinstance(node, ast.ImportFrom) and node.module == "random":
+        return any(alias.name != "Random" for alias in node.names)
+    return (
+        isinstance(node, ast.Attribute)
+        and ast.unparse(node.value) == "random"
+        and node.attr != "Random"
+    )
+
+
+@pytest.mark.slow
+def test_pure_modules_call_nothing_that_touches_the_world() -> None:
+    """Neither builtins nor the random generator that all share."""
+    impure = [
+        f"{_name(path)}:{getattr(node, 'lineno', 0)}: {ast.unparse(node)}"
+        for module, path in MODULES.items()
+        if _is_in(module, PURE) and module not in NOT_PURE
+        for node in ast.walk(_tree(path))
+        if _impurity(node)
+    ]
+    assert not impure
+
+
+# ---- One clock -----------------------------------------------------------------------------------
+
+# The modules of a node that read the machine's monotonic clock themselves.
+READS_REAL_TIME: Final = {
+    "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
+    "kvstore.system.child_process",  # runs as a supervisor process, with the standard library alone
+    "kvstore.scripts.runner",  # runs in the script worker, a process without a node
+    "kvstore.scripts.worker_process",  # kills that process once it has used up its processor time
+}
+# Those that name ``REAL_CLOCK``, as the default of a parameter or a field.
+DEFAULTS_TO_REAL_CLOCK: Final = {
+    *("kvstore.daemon.log_output", "kvstore.persistence.state_db"),  # they come before the node
+    *("kv_store_server", "raft.replica"),  # the two ways to start a node
+    *("raft.transport.listener", "kvstore.connections.listener"),  # released constructors
+    *(
+        "raft.apply.file_state",
+        "kvstore.persistence.state_machine",
+    ),  # they load a state without a node
+    "kvstore.state.local.slow_log",  # every store has one, also outside a node
+    "kvstore.system.thread_limit",  # the checks of the host use it before there is a node
+}
+
+
+def _modules_of_a_node_with(pattern: str) -> set[str]:
+    elsewhere = (*TOOLS, "kvstore.client", "kvstore.text.progress_reports", "test_replication")
+    return {
+        module
+        for module, path in MODULES.items()
+        if not _is_in(module, elsewhere) and re.search(pattern, path.read_text())
+    }
+
+
+@pytest.mark.slow
+def test_node_reads_time_from_its_clock() -> None:
+    """Otherwise a test could only race that timer. See ``raft/util/clock.py``."""
+    reads = r"\btime\.(monotonic|perf_counter|thread_time|clock_gettime)|from time import|\bClock\("
+
+    assert _modules_of_a_node_with(reads) == READS_REAL_TIME
+    assert _modules_of_a_node_with(r"import .*\bREAL_CLOCK\b") == DEFAULTS_TO_REAL_CLOCK
+
+
+# ---- What must not land ------------------------------------------------------------------------
+
+
+def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
+    """The lines that match the pattern, each with its file."""
+    return [
+        f"{_name(path)}: {line}"
+        for path in texts
+        for line in path.read_text().splitlines()
+        if pattern.search(line)
+    ]
+
+
+@pytest.mark.slow
+def test_no_two_modules_define_a_size_limit_of_one_name() -> None:
+    """Limits that depend on each other are derived from one, as in ``raft/core/limits.py``."""
+    names = Counter(
+        name
+        for path in SOURCES
+        for name in re.findall(r"^([A-Z]\w*_BYTES_MAX)\b.* = ", path.read_text(), re.MULTILINE)
+    )
+
+    assert names
+    assert not [name for name, count in names.items() if count > 1]
+
+
+@pytest.mark.slow
+def test_no_module_imports_pickle() -> None:
+    """Bytes from a socket or a disk must never run as code."""
+    unsafe = re.compile(r"^\s*(import|from) (pickle|marshal|shelve|dill)\b")
+
+    assert not _lines_with(unsafe, ALL_SOURCES)
+
+
+# What they read with ``json.loads`` was written by this program, and lies in a file of its own.
+READS_OWN_JSON: Final = {
+    *(
+        "raft.storage.wal_format",
+        "kvstore.manager.local_node_registry",
+        "kvstore.manager.processes",
+    ),
+    "kvstore.client.loader",  # its position
+    "kvstore.in_place_of_redis.known_files",
+    "kvstore.commands.text_protocol",  # the reply of a command of this process
+}
+
+
+@pytest.mark.slow
+def test_json_of_others_is_read_by_the_function_that_counts_its_brackets() -> None:
+    """Else 20 KB of brackets end the process on Python 3.13."""
+    wrong = [
+        f"{_name(path)}:{node.lineno}"
+        for module, path in MODULES.items()
+        if module not in {*READS_OWN_JSON, "test_replication"}
+        for node in ast.walk(_tree(path))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in {"json.loads", "json.load"}
+    ]
+    assert not wrong
+
+
+# These ask first, and do without it.
+ASKS_FIRST: Final = {
+    "kvstore/system/keepalive.py",
+    *(
+        "raft/storage/disk.py",
+        "raft/util/libc.py",
+        "raft/transport/event_loop.py",
+        "raft/transport/poll.py",
+        "raft/transport/sockets.py",
+    ),
+}
+
+
+@pytest.mark.slow
+def test_program_needs_no_call_that_some_pythons_lack() -> None:
+    """Those for macOS lack many. Others lack some, as they were built on an old system: conda-forge's."""
+    mac = ast.parse((ROOT / "tests/support/mac/sitecustomize.py").read_text())
+    (table,) = (
+        node.value
+        for node in mac.body
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "MISSING"
+    )
+    assert isinstance(table, ast.Dict)
+    names = [
+        rf"{ast.unparse(module)}\.{name}"
+        for module, text in zip(table.keys, table.values, strict=True)
+        if module is not None
+        for name in ast.literal_eval(text).split()
+    ]
+    missing = re.compile(rf"\b({'|'.join(names)})\b")
+
+    assert _lines_with(missing, SOURCES)
+    assert not [
+        line for line in _lines_with(missing, SOURCES) if line.split(":")[0] not in ASKS_FIRST
+    ]
+
+
+def test_files_are_made_durable_by_the_function_that_knows_macos() -> None:
+    """There ``os.fsync`` leaves them in the drive's own memory."""
+    own = _lines_with(re.compile(r"\bos\.f(data)?sync\b"), SOURCES)
+
+    assert {line.split(":")[0] for line in own} == {"raft/storage/disk.py"}
+
+
+@pytest.mark.slow
+def test_no_text_names_a_path_of_one_machine() -> None:
+    """All texts hold on any machine."""
+    machine_path = re.compile(r"(?<![\w.~$})-])/(work|root|home|tmp|Users)\b")
+
+    assert not _lines_with(
+        machine_path, [path for path in TEXTS if not path.is_relative_to(ROOT / "tests")]
+    )
+
+
+# ---- Documentation -----------------------------------------------------------------------------
+
+
+def _thread_names(path: Path) -> set[str]:
+    """The names that ``path`` gives to threads, with ``<>`` for the parts that vary."""
+    names: set[str] = set()
+    for statement in ast.walk(_tree(path)):
+        if not isinstance(statement, ast.Assign | ast.AnnAssign | ast.Expr | ast.Return):
+            continue
+        for node in ast.walk(statement):
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("Thread"):
+                value = next((k.value for k in node.keywords if k.arg == "name"), None)
+                assert value is not None, f"{path.name}:{node.lineno}: a thread without a name"
+                if isinstance(value, ast.Constant):
+                    names.add(str(value.value).replace("?", "<>"))
+                else:  # the values of a variable are in a table in the same statement
+                    names |= _literals(statement if isinstance(value, ast.Name) else value)
+        if isinstance(statement, ast.Assign) and re.search(
+            r"thread(\(\))?\.name = ", ast.unparse(statement)
+        ):
+            names |= _literals(statement.value)
+    return names
+
+
+def _literals(node: ast.AST) -> set[str]:
+    """The texts in ``node`` that can be the name of a thread."""
+    if isinstance(node, ast.JoinedStr):
+        parts = (p.value if isinstance(p, ast.Constant) else "<>" for p in node.values)
+        return {"".join(map(str, parts))}
+    if isinstance(node, ast.Constant):
+        is_name = isinstance(node.value, str) and re.fullmatch(r"[a-z]+(-[a-z?]+)+", node.value)
+        return {str(node.value).replace("?", "<>")} if is_name else set()
+    return set().union(*(_literals(child) for child in ast.iter_child_nodes(node)))
+
+
+@pytest.mark.slow
+def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
+    """The guide's table of threads is complete, and each row is a thread that exists.
+
+    A row's first cell holds the name in backticks: `raft-timer`, `client-<n>`.
+    """
+    in_code: set[str] = set()
+    for path in SOURCES:
+        if not _is_in(_module(path), (*TOOLS, "test_replication")):
+            in_code |= _thread_names(path)
+    guide = (ROOT / "kvstore" / "CALL_BY_CALL.md").read_text()
+    table = re.search(
+        r"^\| *thread\b.*\n\|[-:| ]+\n((?:\|.*\n)+)", guide, re.IGNORECASE | re.MULTILINE
+    )
+    assert table, "the guide has no table whose first column is 'thread'"
+    first_column = " ".join(row.split("|")[1] for row in table[1].splitlines())
+    cells = re.findall(r"`([^`]+)`", first_column)
+    in_guide = {re.sub(r"<[^>]*>|\b[A-Z]+$", "<>", cell) for cell in cells}
+
+    assert in_code
+    assert in_guide - {"main"} == in_code
+
+
+def test_map_names_every_package() -> None:
+    named = set(re.findall(r"`(\w+)/`", (ROOT / "kvstore/README.md").read_text()))
+
+    assert named - {"raft", "kvstore"} == {
+        path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")
+    }
+
+
+def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
+    """In the order in which imports point."""
+    guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
+    picture = guide.partition("\n kvstore/ ")[2].partition("\n\n")[0]
+    packages = re.findall(r" (\w+)/", picture)
+
+    assert packages == [name for name in PACKAGES.split() if "." not in name]
+
+
+@pytest.mark.slow
+def test_testing_guide_names_tests_and_code_that_exist() -> None:
+    """Each test and each name of the code in the guide, and in the list of traps, can be found."""
+    pages = ("docs/TESTING_GUIDE.md", "tests/raft/README.md", "CONTRIBUTING.md")
+    guide = "\n".join((ROOT / page).read_text() for page in pages)
+    files = [*SOURCES, *ROOT.glob("tests/**/*.py")]
+    text = "\n".join(path.read_text() for path in files)
+    modules = {name for path in files for name in (path.stem, path.parent.name)}
+    tests = set(re.findall(r"`(test_\w+)`", guide))
+    code = re.findall(r"`([A-Za-z]\w*)\.(?!(?:py|txt|md|c|db|jsonl)`)(\w+)(?:\.(\w+))?`", guide)
+
+    unknown = sorted(t for t in tests if t not in modules and f"def {t}(" not in text)
+    for owner, *names in code:
+        if owner not in modules and f"class {owner}" not in text:
+            unknown.append(owner)
+        unknown += [n for n in names if n and not re.search(rf"\b{n}\b(?:\(|:| =)", text)]
+
+    assert len(tests) > 100
+    assert unknown == []
+
+
+def test_comments_name_modules_that_exist() -> None:
+    """Whoever is sent to another module finds it, also after it has got a new name."""
+    paths = "".join(f"/{_name(path)}\n" for path in ALL_SOURCES)
+
+    unknown = [
+        f"{_name(path)}: {name}"
+        for path in ALL_SOURCES
+        for name in re.findall(r"``([\w/]+\.py)``", path.read_text())
+        if f"/{name}\n" not in paths
+    ]
+
+    assert unknown == []
+
+
+@cache
+def _definitions(path: Path) -> set[str]:
+    """The names of a module's classes, functions, parameters, variables and attributes."""
+    found: set[str] = set()
+    for node in ast.walk(_tree(path)):
+        match node:
+            case (
+                ast.Name(id=name, ctx=ast.Store())
+                | ast.Attribute(attr=name, ctx=ast.Store())
+                | ast.arg(arg=name)
+                | ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.ClassDef(name=name)
+            ):
+                found.add(name)
+    return found
+
+
+@pytest.mark.slow
+def test_comments_name_members_that_exist() -> None:
+    """``Class.member`` is defined in a module that has the class, or one of its bases."""
+    members: dict[str, set[str]] = {}
+    bases: dict[str, set[str]] = {}
+    for path in SOURCES:
+        names = _definitions(path)
+        for node in _tree(path).body:
+            if isinstance(node, ast.ClassDef):
+                members.setdefault(node.name, set()).update(names)
+                bases.setdefault(node.name, set()).update(map(ast.unparse, node.bases))
+
+    assert not [
+        f"{_name(path)}: {owner}.{member}"
+        for path in SOURCES
+        for owner, member in re.findall(r"``([A-Z]\w+)\.(\w+)", path.read_text())
+        if owner in members
+        if not any(member in members.get(each, ()) for each in (owner, *bases[owner]))
+    ]
+
+
+def test_pages_name_files_that_exist() -> None:
+    """Those of this tree are named by their path from its root."""
+    path = re.compile(r"`((?:raft|kvstore|tests|benchmarks|docs|deploy)/[\w/.-]*)`")
+    named = {(_name(page), name) for page in PAGES for name in path.findall(page.read_text())}
+
+    assert named
+    assert not [(page, name) for page, name in named if not (ROOT / name).exists()]

@@ -1,0 +1,650 @@
+"""Clients of a simulated cluster: they send requests, time out, try another server, and record what
+they saw.
+
+Rule 1: a client knows only what a real one can know: what it sent, and the answers that reached it.
+Rule 2: a refusal says that nothing was done, so the request may be sent again. Silence says
+nothing. After it only reads are sent again, and writes in a session under the same serial.
+
+What must be true of all that clients saw:
+- What was answered OK is in the log, where the answer says.
+- A refused request was never done. All others were done at most once, and once if they were
+  answered. Those with a serial may come again, and plain ones may be asked of any server.
+- For each key there is an order of all operations that explains each answer
+  (``tests/support/linearizability.py``).
+- A value that was once seen gone never comes back.
+- In the end each client has its answers, whichever server it asked first.
+
+``tests/simulated/consensus/service.py`` answers them. Used by ``tests/simulated/consensus/cluster.py``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from kvstore.errors import (
+    AnswerForgottenError,
+    BusyError,
+    MismatchError,
+    NoSessionError,
+    SerialReusedError,
+)
+from kvstore.protocol.replies import NULL_ARRAY, DeduplicatedReply, Reply
+from kvstore.state.entry_payload import decode_payload
+from raft.core.membership import MemberId
+from tests.simulated.consensus.clocks import STARTED_MS
+from tests.simulated.consensus.invariants import ViolationError
+from tests.simulated.consensus.service import Request
+from tests.simulated.consensus.versions import NEXT
+from tests.simulated.consensus.world import TICK_MS
+from tests.support.linearizability import (
+    Kind,
+    Operation,
+    Outcome,
+    by_key,
+    check_counter,
+    check_register,
+)
+from tests.support.stored_rows import StoredRows
+
+if TYPE_CHECKING:
+    from tests.simulated.consensus.cluster import SimCluster
+    from tests.simulated.consensus.invariants import LogPosition
+
+# The kinds of work for clients, by name. They always use registers too.
+WORKLOADS = ("collection", "counter", "expiring", "fork", "other", "session")
+TIMEOUT_TICKS = 40  # how long a client waits for an answer
+REFUSALS_MAX = 12  # then it gives up, unless the request may have been done
+KEY_OPERATIONS_MAX = 50  # then another key takes its place: longer histories take too long to check
+CHECK_STEPS_MAX = 100_000
+# Writes on collections: ``#`` is one of a few keys, ``?`` one of some elements, ``!`` a new one.
+COLLECTION_WRITES = (
+    *("HSET hash# ? ! ? !", "HSET hash# ! !", "HDEL hash# ? ? ?", "HINCRBY hash# ? 1"),
+    *("HPEXPIRE hash# 3000 FIELDS 2 ? ?", "HPERSIST hash# FIELDS 1 ?", "HGETDEL hash# FIELDS 1 ?"),
+    *("RPUSH list# ! ?", "LPUSH list# ! ? !", "LPOP list#", "RPOP list# 3", "LREM list# 1 ?"),
+    *("LINSERT list# BEFORE ? !", "LMOVE list# list# LEFT RIGHT", "LTRIM list# 1 -2"),
+    *("SADD set# ! ? ?", "SADD set# ! !", "SPOP set#", "SPOP set# 3", "SREM set# ? ?"),
+    *("SMOVE set# set# ?", "SUNIONSTORE set# set# set#", "SORT set# ALPHA STORE list#"),
+    *("ZADD zset# ? ! ? ?", "ZINCRBY zset# ? ?", "ZPOPMIN zset# 2", "ZREMRANGEBYRANK zset# 0 1"),
+    *("XADD stream# * ? !", "XADD stream# * ? !", "XADD stream# MAXLEN ~ 9 * ? !"),
+    *("XGROUP CREATE stream# group 0 MKSTREAM", "XTRIM stream# MAXLEN 9"),
+    "XREADGROUP GROUP group ? COUNT 3 STREAMS stream# >",
+    *("COPY set# set# REPLACE", "RENAME list# list#", "EXPIRE zset# 3", "PEXPIREAT hash# 9"),
+)
+PROBES = 100  # the number of the first client that wants one thing only
+
+
+@dataclass(slots=True)
+class ClientRequest:
+    """A request, as the client means it."""
+
+    kind: Kind | None  # None: it is not recorded in the history
+    key: str
+    argv: list[bytes]
+    called_at: float
+    argument: str | None = None
+    expected_version: int | None = None
+    seen: str | None = None  # the value that had the expected version, if the client knows it
+    until_answered: bool = False  # it may be sent again, because done twice is as good as once
+    forward_to_leader: bool = False  # any server may answer
+    may_be_done: bool = False
+    serial: int = 0
+    refusals: int = 0
+
+    @property
+    def is_read(self) -> bool:
+        """Whether it changes nothing."""
+        return self.argv[0] == b"GETS"
+
+    @property
+    def is_once(self) -> bool:
+        """Whether it has a serial."""
+        return self.argv[:2] == [b"SESSION", b"DO"]
+
+    @property
+    def may_be_sent_again(self) -> bool:
+        """Whether it may be sent again, though it may have been done."""
+        return self.is_once or self.is_read or self.until_answered
+
+
+class Session:
+    """One session. Several clients may share it, as the threads of a real client do."""
+
+    def __init__(self, session_id: int) -> None:
+        self.id = session_id
+        self.is_forked = False
+        self._last_serial = 0
+        self._unanswered: set[int] = set()
+
+    def fork(self) -> Session:
+        """The copy in a forked process whose client does not notice: it uses the same serials."""
+        child = Session(self.id)
+        child._last_serial, child._unanswered = self._last_serial, set(self._unanswered)
+        self.is_forked = child.is_forked = True
+        return child
+
+    def begin(self, wanted: ClientRequest) -> None:
+        """Give this request the next serial."""
+        self._last_serial = wanted.serial = self._last_serial + 1
+        self._unanswered.add(wanted.serial)
+        once = b"SESSION DO %d %d %d" % (self.id, wanted.serial, min(self._unanswered))
+        wanted.argv[:0] = once.split()
+
+    def end(self, wanted: ClientRequest) -> None:
+        """This request will not be sent again."""
+        self._unanswered.discard(wanted.serial)
+
+
+class Client:
+    """A client that does one thing at a time."""
+
+    def __init__(self, clients: Clients, number: int, *, in_session: bool = False) -> None:
+        self._clients = clients
+        self._cluster = clients.cluster
+        self.number = number
+        self.in_session = in_session
+        self.session: Session | None = None
+        self.home: MemberId | None = None  # the server that it takes for the leader
+        self.wanted: ClientRequest | None = None
+        self._attempt = 0
+        self._asleep_until = 0.0
+        # The versions of keys as last seen, and the values that had them.
+        self.versions: dict[str, int] = {}
+        self.values: dict[str, str | None] = {}
+
+    def think(self) -> None:
+        """Wait for a while, and then want the next thing, unless the last storm is over."""
+        cluster = self._cluster
+        if self.session is not None and self.wanted is not None:
+            self.session.end(self.wanted)
+        self.wanted = None
+        if not self._is_done:
+            cluster.at(cluster.pause(cluster.fault_rates.client_ticks), self._begin)
+
+    def _begin(self) -> None:
+        if self._cluster.now < self._asleep_until:
+            self._cluster.at_time(self._asleep_until, self._begin)
+        elif self.wanted is None and not self._is_done:
+            self.submit(self._clients.choose(self))
+
+    @property
+    def _is_done(self) -> bool:
+        return self._cluster.is_over or self.number >= PROBES
+
+    def submit(self, wanted: ClientRequest) -> None:
+        """Send this request."""
+        if self.session and wanted.argv[0] != b"SESSION" and not wanted.is_read:
+            self.session.begin(wanted)
+        wanted.forward_to_leader |= self._clients.is_for_any_server(self, wanted)
+        self.wanted = wanted
+        self._send()
+
+    def _send(self) -> None:
+        cluster, wanted = self._cluster, self.wanted
+        if wanted is None:
+            return
+        self._attempt += 1
+        is_probe = self.number >= PROBES
+        if self.home is None or (wanted.forward_to_leader and not is_probe):
+            names = cluster.servers.keys() - (cluster.away if is_probe else set())
+            self.home = cluster.rng.choice(sorted(names or cluster.disks.keys()))
+        request = Request(
+            self, self._attempt, tuple(wanted.argv), forward_to_leader=wanted.forward_to_leader
+        )
+        if cluster.tracing:
+            text = "_".join(arg.decode() for arg in wanted.argv)
+            cluster.add_trace(f"client {self.number} asks {self.home} for {text}")
+        if not cluster.chance(cluster.fault_rates.drop):
+            cluster.at(cluster.delay(), cluster.service.serve, self.home, request)
+        cluster.at(TIMEOUT_TICKS, self.on_silence, self._attempt)
+
+    def _send_again(self, attempt: int) -> None:
+        """Ask once more, unless the client wants something else by now."""
+        if attempt == self._attempt:
+            self._send()
+
+    # ---- What it hears ----
+
+    def on_refusal(self, attempt: int, leader: MemberId | None) -> None:
+        """It was certainly not done. ``leader`` is a hint whom to ask next."""
+        wanted, cluster = self.wanted, self._cluster
+        if attempt != self._attempt or wanted is None:
+            return
+        self._attempt += 1  # no other answer to the last attempt counts
+        self.home = leader
+        wanted.refusals += 1
+        is_patient = cluster.is_over or wanted.may_be_sent_again
+        if wanted.refusals < REFUSALS_MAX or is_patient:
+            cluster.at(cluster.rng.uniform(0.1, 3), self._send_again, self._attempt)
+        else:
+            self._clients.refused(wanted)
+            self.think()
+
+    def on_silence(self, attempt: int) -> None:
+        """There is no answer: it may have been done or not."""
+        wanted = self.wanted
+        if attempt != self._attempt or wanted is None:
+            return
+        self._clients.counts["outcomes unknown"] += 1
+        self.home = None
+        if wanted.may_be_sent_again:
+            wanted.may_be_done = True
+            self._clients.counts["asked again"] += 1
+            self._send()
+        else:
+            self._attempt += 1
+            self._clients.unknown(self, wanted)
+            self.think()
+
+    def on_answer(
+        self, attempt: int, reply: Reply, revision: int, position: LogPosition | None
+    ) -> None:
+        """It was done. A write was done at this place in the log, and led to ``revision``."""
+        wanted = self.wanted
+        if attempt != self._attempt or wanted is None:
+            return
+        if isinstance(reply, BusyError):  # the level has risen, and sessions need an id now
+            self.on_refusal(attempt, self.home)
+            return
+        self._attempt += 1
+        if isinstance(reply, DeduplicatedReply):
+            self._clients.counts["answered as the first time"] += 1
+            position, revision = None, reply.revision
+            reply = reply.reply
+        session = self.session
+        if isinstance(reply, NoSessionError | SerialReusedError | AnswerForgottenError):
+            self._cluster.invariants.require(
+                isinstance(reply, NoSessionError) or (session is not None and session.is_forked),
+                f"client {self.number} did not fork, and is told {reply!r}",
+            )
+            self._clients.counts[type(reply).__name__] += 1
+            # If the serial stands for another client's command, this one was never done.
+            is_refused = isinstance(reply, SerialReusedError) or not wanted.may_be_done
+            if is_refused and not isinstance(reply, AnswerForgottenError):
+                self._clients.refused(wanted)
+            else:
+                self._clients.unknown(self, wanted)
+            self._clients.session_ended(self)
+        else:
+            self._clients.answered(self, wanted, reply, revision, position)
+        self.think()
+
+    def lose_cluster(self) -> None:
+        """All servers are lost, and those of a new cluster will answer.
+
+        The client does not know. It goes on with its session, and with the versions that it has
+        seen.
+        """
+        wanted = self.wanted
+        if wanted is None:
+            # Some clients come back only after others have used the new cluster for long.
+            self._asleep_until = self._cluster.now + self._cluster.rng.choice((0, 30, 300))
+            return
+        if not wanted.is_read:
+            self._clients.unknown(self, wanted)
+        self._attempt += 1
+        self.home = None
+        if wanted.is_once:
+            wanted.may_be_done, wanted.called_at = True, self._cluster.now
+            if not wanted.key.startswith("r"):
+                wanted.kind = None  # only registers keep their names in the new cluster
+            self._cluster.at(0, self._send)
+        else:
+            self.think()
+
+    def on_mistake(self, attempt: int) -> None:
+        """It can't be done: not all members understand this command."""
+        if attempt == self._attempt and self.wanted is not None:
+            self._attempt += 1
+            self._clients.counts["commands that not all know"] += 1
+            self._clients.refused(self.wanted)
+            self.think()
+
+
+class Clients:
+    """All clients, and what they saw."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self.cluster = cluster
+        self.counts = cluster.counts
+        self._habits = cluster.habits
+        rng = cluster.rng
+        sessions = rng.choice((0, 0.5, 1))
+        self._clients = [
+            Client(self, number, in_session=cluster.chance(sessions))
+            for number in range(rng.choice((3, 6, 12)))
+        ]
+        self._probes: list[Client] = []
+        self._shares_session = cluster.chance(0.5)
+        self._shared: Session | None = None  # the session of all clients that need one
+        drawn = [kind for kind in WORKLOADS for _ in range(rng.choice((0, 1, 10)))]
+        self._kinds = ["register", *drawn]
+        self._key_count = rng.choice((1, 3, 6))
+        self._reads = rng.choice((0.3, 0.6, 0.95))  # the share of reads where keys expire
+        self._operations_of: Counter[str] = Counter()  # by key
+        self.history: list[Operation] = []
+        self._expiring: dict[str, list[Operation]] = {}  # the same for keys that expire
+        self._refused: set[str] = set()  # values that were never written, by the servers' answers
+
+    def start(self) -> None:
+        """Let all clients begin, each in its own time."""
+        for client in self._clients:
+            client.think()
+
+    @property
+    def are_idle(self) -> bool:
+        """Whether nobody waits for an answer."""
+        return all(client.wanted is None for client in self._clients) and self.have_answers
+
+    # ---- What clients want ----
+
+    def choose(self, client: Client) -> ClientRequest:
+        """The next thing that it wants."""
+        kind = self.cluster.rng.choice(self._kinds)
+        if client.in_session and client.session is None:
+            client.session = self._shared
+            self.counts["sessions shared"] += client.session is not None
+        if client.in_session and client.session is None:
+            return self._wanted(None, "", b"SESSION OPEN")
+        match kind:
+            case "fork" if client.session:
+                self._fork(client.session)
+                return self._use_register(client, self._key("r"))
+            # All INCRs look alike: after a fork, two clients would take one increment for theirs.
+            case "counter" if client.session and not client.session.is_forked:
+                return self._count(self._key("n"))
+            case "expiring":
+                return self._expire(self._key("t"))
+            case "other":
+                return self._do_other()
+            case "collection":
+                return self._change_collection()
+            case "session" if client.session and self.cluster.chance(self._habits.closes):
+                return self._wanted(None, "", b"SESSION CLOSE %d" % client.session.id)
+            case _:
+                return self._use_register(client, self._key("r"))
+
+    def _fork(self, session: Session) -> None:
+        """Let another client go on with a copy of the session."""
+        idle = [client for client in self._clients if client.in_session and client.wanted is None]
+        # Servers of level 1 can't tell such clients apart.
+        if idle and not self.cluster.has_level_1:
+            child = self.cluster.rng.choice(idle)
+            if child.session is not session:
+                child.session = session.fork()
+                self.counts["sessions forked"] += 1
+
+    def _key(self, letter: str) -> str:
+        """Draw one of a few keys. None is used more often than the checker can bear."""
+        name = f"{letter}{self.cluster.rng.randrange(self._key_count)}"
+        self._operations_of[name] += 1
+        return f"{name}.{self._operations_of[name] // KEY_OPERATIONS_MAX}"
+
+    def _wanted(
+        self,
+        kind: Kind | None,
+        key: str,
+        args: bytes,
+        argument: str | None = None,
+        expected_version: int | None = None,
+    ) -> ClientRequest:
+        cluster = self.cluster
+        wanted = ClientRequest(kind, key, args.split(), cluster.now, argument, expected_version)
+        wanted.forward_to_leader = wanted.is_read and cluster.chance(cluster.habits.reads_anywhere)
+        return wanted
+
+    def is_for_any_server(self, client: Client, wanted: ClientRequest) -> bool:
+        """Whether this is a write without a session that the client sends to any server."""
+        is_plain = not (wanted.is_read or client.in_session)
+        return is_plain and self.cluster.chance(self._habits.writes_anywhere)
+
+    def _use_register(self, client: Client, key: str) -> ClientRequest:
+        name, value, rng = key.encode(), f"v{next(self.cluster.numbers)}", self.cluster.rng
+        what = rng.choice(("read", "read", "set", "cas", "cas", "delete"))
+        if what == "delete" and client.session is not None and client.session.is_forked:
+            what = "set"  # see ``choose``
+        match what:
+            case "read":
+                return self._wanted(Kind.READ, key, b"GETS %b" % name)
+            case "set":
+                return self._wanted(Kind.WRITE, key, b"SET %b %b" % (name, value.encode()), value)
+            case "cas":
+                version = client.versions.get(key, 0)
+                args = b"CAS %b %d %b" % (name, version, value.encode())
+                wanted = self._wanted(Kind.CAS, key, args, value, version)
+                wanted.seen = client.values.get(key)
+                return wanted
+            case _:
+                return self._wanted(Kind.DELETE, key, b"DEL %b" % name)
+
+    def _count(self, key: str) -> ClientRequest:
+        if self.cluster.chance(self._habits.counts_by_reading):
+            return self._wanted(Kind.READ, key, b"GETS " + key.encode())
+        return self._wanted(Kind.INCREMENT, key, b"INCR " + key.encode())
+
+    def _expire(self, key: str) -> ClientRequest:
+        if self.cluster.chance(self._reads):
+            return self._wanted(Kind.READ, key, b"GETS " + key.encode())
+        value, ttl_ms = (
+            f"v{next(self.cluster.numbers)}",
+            self.cluster.rng.choice((300, 3000, 20_000)),
+        )
+        args = b"SET %b %b PX %d" % (key.encode(), value.encode(), ttl_ms)
+        return self._wanted(Kind.WRITE, key, args, value)
+
+    def _do_other(self) -> ClientRequest:
+        """Any other command. It changes the state, but is not noted in the history."""
+        rng = self.cluster.rng
+        one, other = rng.choices((b"x0", b"x1", b"x2", b"x3", b"x4", b"x5"), k=2)
+        number = next(self.cluster.numbers)
+        soon_ms = STARTED_MS + int(self.cluster.now * TICK_MS) + 3000
+        expire = b"PEXPIREAT %b %d" % (one, soon_ms) if number % 2 else b"EXPIRE %b 3" % one
+        commands: tuple[bytes, ...] = (
+            *(b"MSET %b %d %b %d" % (one, number, other, number), b"APPEND %b %d" % (one, number)),
+            *(expire, b"PERSIST %b" % one, b"GETDEL %b" % one),
+            *(b"SET %b %b" % (one, b"%d" % number * 20), b"SETNX %b %d" % (one, number)),
+            *(b"PEXPIRE %b 0" % one, b"GETSET %b %d" % (one, number), b"INCR %b" % one),
+            # A client may know commands that the cluster does not know yet.
+            *((b"PREPEND %b %d" % (one, number),) * 3),
+        )
+        if self.cluster.levels[1] != NEXT.level:
+            commands = commands[:-3]
+        return self._wanted(None, "", rng.choice(commands))
+
+    def _change_collection(self) -> ClientRequest:
+        """Only the invariants judge what comes of it: all states have to stay equal."""
+        rng, numbers = self.cluster.rng, self.cluster.numbers
+        some = {
+            "#": lambda: rng.randrange(2),
+            "?": lambda: rng.randrange(30),
+            "!": numbers.__next__,
+        }
+        template = rng.choice(COLLECTION_WRITES)
+        self.counts["writes to collections"] += 1
+        args = "".join(str(some[char]()) if char in some else char for char in template)
+        return self._wanted(None, "", args.encode())
+
+    # ---- What came of it ----
+
+    def _record(
+        self,
+        client: Client,
+        wanted: ClientRequest,
+        ended_at: float | None,
+        reply: Reply,
+        revision: int,
+    ) -> None:
+        if wanted.kind is None:
+            return
+        result: str | int | None = None
+        version: int | None = None
+        value: str | None = None  # the value that has this version, if it is known
+        if wanted.kind is Kind.READ and isinstance(reply, list):
+            data, version = reply
+            value = data.decode()
+            result = int(value) if wanted.key.startswith("n") else value
+        elif isinstance(reply, MismatchError):
+            result, version = 0, reply.version
+        elif isinstance(reply, int):
+            result = 1 if wanted.kind is Kind.CAS else reply
+        if (wanted.kind is Kind.CAS and result) or (
+            wanted.kind is Kind.WRITE and ended_at is not None
+        ):
+            version, value = revision, wanted.argument
+        client.versions[wanted.key] = version or 0
+        client.values[wanted.key] = value
+        asked = (client.number, wanted.kind, wanted.key, wanted.called_at, ended_at)
+        answer = (wanted.argument, result, None, wanted.expected_version, version)
+        operation = Operation(*asked, *answer)
+        if wanted.key.startswith("t"):
+            self._expiring.setdefault(wanted.key, []).append(operation)
+        else:
+            self.history.append(operation)
+
+    def answered(
+        self,
+        client: Client,
+        wanted: ClientRequest,
+        reply: Reply,
+        revision: int,
+        position: LogPosition | None,
+    ) -> None:
+        """A client has its answer. Without a place, the write was done by an earlier attempt."""
+        cluster = self.cluster
+        self.counts["answers"] += 1
+        if cluster.tracing:
+            where = "" if wanted.is_read else f" at {position}, revision {revision}"
+            heard = None if reply is NULL_ARRAY else reply  # whose repr is a memory address
+            cluster.add_trace(f"client {client.number} hears {heard!r}{where}")
+        if not wanted.is_read:
+            done = cluster.ledger.commands.get(revision, [])
+            if position is not None:
+                entry = cluster.invariants.committed[position[0] - 1]
+                entry = cluster.ledger.joined.get(entry.index, entry)
+                done = [decode_payload(entry.data)[1][position[1]][1]]
+            argv = wanted.argv[5:] if wanted.is_once else wanted.argv
+            if argv not in [command[: len(argv)] for command in done]:
+                text = f"client {client.number} was answered for {position}, revision {revision}"
+                raise ViolationError(f"{text}, which is {done} and not {argv}")
+        if wanted.kind is Kind.CAS and wanted.seen is not None and isinstance(reply, int):
+            replaced = cluster.ledger.replaced[str(wanted.argument)]
+            text = f"client {client.number} saw {wanted.seen!r}, and its CAS replaced {replaced!r}"
+            cluster.invariants.require(replaced == wanted.seen, text)
+        if wanted.argv[:2] == [b"SESSION", b"OPEN"]:
+            assert isinstance(reply, int)
+            client.session = Session(reply)
+            if self._shares_session:
+                self._shared = client.session
+            self.counts["sessions opened"] += 1
+        elif wanted.argv[:2] == [b"SESSION", b"CLOSE"]:
+            self.session_ended(client)
+            self.counts["sessions closed"] += 1
+        self._record(client, wanted, cluster.now, reply, revision)
+
+    def session_ended(self, client: Client) -> None:
+        """The session was closed, by this client or by another one that shared it."""
+        if self._shared is client.session:
+            self._shared = None
+        client.session = None
+
+    def unknown(self, client: Client, wanted: ClientRequest) -> None:
+        """A client will never know whether this was done."""
+        if not wanted.is_read:
+            self._record(client, wanted, None, None, 0)
+
+    def refused(self, wanted: ClientRequest) -> None:
+        """A client knows that this was not done."""
+        self.counts["refused for good"] += 1
+        if wanted.argument is not None:
+            self._refused.add(wanted.argument)
+
+    def start_new_cluster(self, rows: StoredRows) -> None:
+        """Check what was seen until now; then go on with a new cluster, which has these rows."""
+        for client in [*self._clients, *self._probes]:
+            client.lose_cluster()
+        self.check()
+        self.history, self._refused, self._expiring = [], set(), {}
+        now = self.cluster.now
+        for (database, key), (_, version, _, value) in rows.keys.items():
+            if database == 0 and key.startswith(b"r"):
+                assert isinstance(value, bytes)
+                name, times = key.decode(), (now - 2, now - 1)
+                begin = Operation(-1, Kind.WRITE, name, *times, value.decode(), version=version)
+                self.history.append(begin)
+        for name in self._operations_of:
+            if not name.startswith("r"):  # from now on it is another key
+                self._operations_of[name] += KEY_OPERATIONS_MAX
+
+    # ---- In the calm ----
+
+    def ask_each(self, names: Sequence[MemberId]) -> None:
+        """Let one new client for each of these servers ask it first, for a write."""
+        self._probes = [Client(self, PROBES + i) for i in range(len(names))]
+        for client, name in zip(self._probes, names, strict=True):
+            client.home = name
+            wanted = self._wanted(None, "", b"SET last at-%b" % name.encode())
+            wanted.until_answered = True
+            client.submit(wanted)
+
+    @property
+    def have_answers(self) -> bool:
+        """Whether all these new clients have their answers."""
+        return all(client.wanted is None for client in self._probes)
+
+    def ask_for_all(self) -> None:
+        """After all storms: ask each server first for a write, and read each key once more."""
+        self.ask_each(sorted(self.cluster.servers))
+        for key in sorted({operation.key for operation in self.history}):
+            reader = Client(self, PROBES + len(self._probes))
+            self._probes.append(reader)
+            reader.submit(self._wanted(Kind.READ, key, b"GETS " + key.encode()))
+
+    def check(self) -> None:
+        """Check all that the clients saw."""
+        require = self.cluster.invariants.require
+        for key, operations in by_key(self.history).items():
+            if key.startswith("n"):
+                problems = check_counter(operations)
+                require(not problems, f"counter {key}: {problems}")
+                self.counts["counters checked"] += 1
+                continue
+            known = [o for operation in operations for o in self._as_known(operation)]
+            verdict = check_register(known, CHECK_STEPS_MAX)
+            # A search that was given up would prove nothing, so it fails too.
+            is_fine = verdict.outcome is Outcome.LINEARIZABLE
+            require(is_fine, f"{key} is {verdict.outcome}: {verdict.reason}")
+            self.counts["registers linearizable"] += 1
+        done = self._refused & self.cluster.ledger.done.keys()
+        require(not done, f"{sorted(done)} were refused, but are written")
+        for operations in self._expiring.values():
+            self._check_expiring(operations)
+
+    def _as_known(self, operation: Operation) -> list[Operation]:
+        """Take from the log what the client never learned. That makes the search short."""
+        if operation.is_known or operation.argument is None:
+            return [operation]
+        revision = self.cluster.ledger.done.get(str(operation.argument))
+        if revision is None:
+            return []
+        end = self.cluster.now
+        return [replace(operation, ended_at=end, result=1, version=revision)]
+
+    def _check_expiring(self, operations: list[Operation]) -> None:
+        written = {o.argument: o.ended_at for o in operations if o.kind is Kind.WRITE}
+        reads = [o for o in operations if o.kind is Kind.READ and o.ended_at is not None]
+        for gone in reads:
+            for back in reads:
+                if gone.result is None and back.result is not None:
+                    assert gone.ended_at is not None
+                    ended_at = written.get(back.result)
+                    came_back = (
+                        ended_at is not None
+                        and ended_at < gone.called_at
+                        and gone.ended_at < back.called_at
+                    )
+                    self.cluster.invariants.require(
+                        not came_back, f"{back.key} was gone, and came back: {gone}; {back}"
+                    )
+        self.counts["expiring keys checked"] += 1

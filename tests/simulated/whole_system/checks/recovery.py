@@ -1,0 +1,290 @@
+"""Trouble leaves no trace (G18): a cluster that has recovered is compared with a new one.
+
+The new cluster has the same machines, settings and files, and its data is a backup of the used one.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from tests.simulated.whole_system.clients import Client
+from tests.simulated.whole_system.cluster import (
+    LARGE_DISK_BYTES,
+    Cluster,
+    Node,
+    eventually,
+    poll_until,
+)
+from tests.simulated.whole_system.connections import Connection, Error
+from tests.simulated.whole_system.cures import RECOVERY_S_MAX, list_standing_problems
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.processes import Program
+from tests.simulated.whole_system.kernel.scheduler import EPOCH_S
+from tests.simulated.whole_system.limits import GONE_CLIENT_S
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.users import ask_who_am_i
+
+_SCRIPT = "return redis.call('INCR', KEYS[1])"
+# Each begins and ends without its keys, so that its replies are the same everywhere.
+REPLY_PROBE = (
+    *("SET p 1", "INCR p", "APPEND p 0", "GET p", "EXPIRE p 1000", "PERSIST p", "TYPE p", "DEL p"),
+    *("RPUSH p a b", "BLPOP p 1", "LPOP p", "EXISTS p"),
+    *("PUBLISH p x", "ACL WHOAMI", "CLIENT GETNAME"),
+)
+NODE_PROBE = (*REPLY_PROBE, "ACL LIST", "FUNCTION LIST", "CONFIG GET maxmemory* slowlog* timeout")
+# A name, the number of connections, and the pipelines that each sends.
+COST_PROBES = (
+    ("lone writes", 1, [[("SET", "probe", 1)]] * 5),
+    ("lone reads", 1, [[("GET", "probe")]] * 5),
+    ("transactions", 1, [[("MULTI",), ("INCR", "probe"), ("EXEC",)]] * 3),
+    ("pipelines of writes", 3, [[("INCR", "probe")] * 30]),
+    ("pipelines of scripts", 3, [[("EVAL", _SCRIPT, 1, "probe")] * 20]),
+)
+COST_FACTOR_MAX, SPARE_S = 3.0, 0.02
+SPARE_COUNT = 4  # of commits, threads, sockets or files
+LINES_MAX, LINES_WINDOW_S = 100, 10.0  # of one kind, in one process
+
+
+class Cost(NamedTuple):
+    commits: int
+    time_s: float
+
+    def exceeds(self, usual: Cost) -> bool:
+        return (
+            self.commits > COST_FACTOR_MAX * usual.commits + SPARE_COUNT
+            or self.time_s > COST_FACTOR_MAX * usual.time_s + SPARE_S
+        )
+
+    def __str__(self) -> str:
+        return f"{self.commits} commits and {self.time_s * 1000:.0f} ms"
+
+
+def check_equal_hashes(cluster: Cluster) -> None:
+    def read_states() -> set[tuple[int, str]]:
+        statuses = [node.status() for node in cluster.data_nodes]
+        return {(status["applied_index"], status["state_hash"]) for status in statuses}
+
+    if not poll_until(lambda: len(read_states()) == 1, 20, 0.3):
+        history.fail(
+            "equal data", f"the nodes' indexes and hashes stay different: {sorted(read_states())}"
+        )
+
+
+def check_hashes_at_equal_indexes(cluster: Cluster) -> None:
+    """For a cluster under load. By the end of the run, a snapshot may have hidden a difference."""
+    hashes: dict[int, dict[Node, str]] = defaultdict(dict)  # by index
+
+    def read_all_at_one_index() -> bool:
+        for node in cluster.data_nodes:
+            status = node.status()
+            hashes[status["applied_index"]][node] = status["state_hash"]
+        return len(cluster.data_nodes) in map(len, hashes.values())
+
+    poll_until(read_all_at_one_index, 2, 0.2)
+    for index, by_node in hashes.items():
+        if len({*by_node.values()}) > 1:
+            history.fail("equal data", f"at index {index}, the hashes are {by_node}")
+
+
+def check_used_connection(client: Client, program: Program) -> None:
+    """A client's connection gives the replies of a new one."""
+
+    def compare() -> None:
+        # It may only now find that it was closed. With --secondaries refuse, it looks for the primary.
+        fresh = client.copy_settings()
+        for each in client, fresh:
+            eventually(
+                lambda each=each: each.call("GET", "p").is_done, f"a client {each} is served"
+            )
+        found, expected = (
+            [each.call(*line.split()).value for line in REPLY_PROBE] for each in (client, fresh)
+        )
+        if found != expected:
+            history.fail(
+                "recovery", f"a used connection {client} answers {found}, and a new one {expected}"
+            )
+
+    thread = threading.Thread(target=compare, daemon=True)
+    thread.start_in(program)
+    thread.join()
+
+
+def check_log_rates() -> None:
+    """No kind of line comes faster than people can read.
+
+    The lines that the rate limit has omitted count too, unless a client has provoked each of them.
+    """
+    unprovoked = [each for each in history.omitted_lines if " from=" not in each.text]
+    times_s: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for event in sorted([*history.events, *unprovoked]):
+        if event.is_logged:
+            times_s[event.source, re.sub(r"=\S+|\d+", "", event.text)].append(event.time_s)
+    for (source, kind), its_times_s in times_s.items():
+        for first_s, last_s in zip(its_times_s, its_times_s[LINES_MAX:], strict=False):
+            if last_s - first_s < LINES_WINDOW_S:
+                history.fail(
+                    "log",
+                    f"{source} logs {LINES_MAX} times in {last_s - first_s:.1f} s: {kind}",
+                    last_s,
+                )
+                break
+
+
+def compare_with_new_cluster(site: Site) -> None:
+    """Call this when no application runs any more. It stops the used cluster."""
+    used = site.cluster
+    used.primary().call("UNLINK", "filler", "spike", "probe")
+    backup = site.back_up(used, "used.kv")
+    answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
+    _check_that_large_disks_end_all_problems(site)
+    for node in used.data_nodes:
+        if (reply := node.call("SAVE")) != "OK":
+            history.fail("recovery", f"SAVE at {node} gives {reply}")
+    for node in used.nodes:
+        node.stop()
+
+    new = site.found_cluster("new", "--restore-from", site.setup.node_flags, backup)
+    for who, question, answer, new_answer in _pair(answers, _ask(site, new)):
+        if answer != new_answer:
+            used_text, new_text = _show(answer, new_answer), _show(new_answer, answer)
+            history.fail("recovery", f"{question}: {who} gives {used_text}, a new one {new_text}")
+    for who, probe, cost, new_cost in _pair(costs, _measure_costs(new)):
+        if cost.exceeds(new_cost):
+            history.fail("cost", f"{probe} take {cost} at {who}, and {new_cost} at a new one")
+    for who, kind, count, new_count in _pair(resources, _count_resources(new)):
+        if count > new_count + SPARE_COUNT:
+            history.fail("leak", f"{who} has {count} {kind}, and a new one {new_count}")
+
+
+def _check_that_large_disks_end_all_problems(site: Site) -> None:
+    """Follow the cure of the problems that have stood during the run, or a stuck alarm would pass."""
+    setup, nodes = site.setup, site.cluster.nodes
+
+    def list_codes() -> list[str]:
+        return sorted({each["code"] for node in nodes for each in node.status()["problems"]})
+
+    for node in nodes:
+        node.disk.resize(LARGE_DISK_BYTES)
+    # LOG_ARCHIVE_SHORT lasts until no restore needs the log that was deleted.
+    due_s = RECOVERY_S_MAX + setup.backup_every_s * (setup.backup_keep + 1)
+    if not poll_until(lambda: not list_codes(), due_s, 2):
+        history.fail("cure", f"{due_s:g} s after the disks were enlarged: {list_codes()}")
+
+
+Findings = dict[tuple[Node, str, str], object]  # by node, its role, and what was asked
+
+
+def _pair(used: Findings, new: Findings) -> Iterator[tuple[str, str, object, object]]:
+    """Each finding at a used node, with that of a new node in the same role; 0 if that has none."""
+    by_role = {key[1:]: value for key, value in new.items()}
+    for (node, role, asked), value in used.items():
+        yield f"the used {role} {node}", asked, value, by_role.get((role, asked), 0)
+
+
+def _roles(cluster: Cluster) -> Iterator[tuple[Node, str]]:
+    """The nodes that serve clients. A learner is not compared with a secondary, which may commit."""
+    primary = cluster.primary()
+    for node in cluster.data_nodes:
+        if "--learner" in node.flags:
+            yield node, "learner"
+        else:
+            yield node, "primary" if node is primary else "secondary"
+
+
+def _show(value: object, other: object) -> str:
+    if isinstance(value, list) and isinstance(other, list):
+        value = [each for each in value if each not in other]
+    return repr(value)[:200]
+
+
+def _ask(site: Site, cluster: Cluster) -> Findings:
+    """Replies, logins, problems and data."""
+    findings: Findings = {}
+    for node, role in _roles(cluster):
+        with node.connect() as connection:
+            for line in NODE_PROBE:
+                reply = connection.call(*line.split())
+                findings[node, role, line] = reply.code if isinstance(reply, Error) else reply
+            if role == "primary":
+                findings[node, role, "the data"] = [
+                    *_digest_keys(connection, 0),
+                    *_digest_keys(connection, 1),
+                ]
+        for login in [*site.users.admin_logins, *site.users.other_logins]:
+            reply = ask_who_am_i(node, login)
+            findings[node, role, str(login)] = reply.code if isinstance(reply, Error) else reply
+        codes = {problem["code"] for problem in node.status()["problems"]}
+        findings[node, role, "the problems"] = sorted(
+            codes.difference(list_standing_problems(site.setup))
+        )
+    return findings
+
+
+def _digest_keys(connection: Connection, database: int) -> list[tuple[bytes, int, bool]]:
+    """The name and a hash of each key that outlives the run, and whether it has a deadline."""
+    keys = sorted(connection.pipeline([("SELECT", database), ("KEYS", "*")])[1])
+    replies = connection.pipeline([(name, key) for key in keys for name in ("EXPIRETIME", "DUMP")])
+    return [
+        (key, hash(dump), unix_s > 0)
+        for key, unix_s, dump in zip(keys, replies[::2], replies[1::2], strict=True)
+        if unix_s == -1 or unix_s > EPOCH_S + 12 * 3600
+    ]
+
+
+def _measure_costs(cluster: Cluster) -> Findings:
+    """The best of three attempts at each probe: a save or a backup may come between."""
+    primary, findings = cluster.primary(), {}
+    primary.call("EVAL", "return 1", 0)  # which starts the script worker
+    for node, role in _roles(cluster):
+        for name, count, pipelines in COST_PROBES:
+            attempts = [_measure(primary, node, count, pipelines) for _ in range(3)]
+            findings[node, role, name] = Cost(*map(min, zip(*attempts, strict=True)))
+    return findings
+
+
+def _measure(primary: Node, node: Node, count: int, pipelines: Sequence) -> Cost:
+    def send_all(connection: Connection) -> None:
+        with connection:
+            for commands in pipelines:
+                errors = [each for each in connection.pipeline(commands) if isinstance(each, Error)]
+                if errors and not any(flag.startswith("--secondaries") for flag in node.flags):
+                    history.fail("recovery", f"{commands[0][0]} at {node} gives {errors[0]}")
+
+    threads = [threading.Thread(target=send_all, args=(node.connect(),)) for _ in range(count)]
+    index, began_s = primary.status()["commit_index"], history.now_s
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    time_s = history.now_s - began_s
+    return Cost(primary.status()["commit_index"] - index, time_s)
+
+
+def _has_few_clients(cluster: Cluster) -> bool:
+    counts = (len(node.call("CLIENT", "LIST").splitlines()) for node in cluster.data_nodes)
+    return max(counts) <= SPARE_COUNT
+
+
+def _count_resources(cluster: Cluster) -> Findings:
+    """Threads, sockets and files. Idle threads that wait for the next client have a limit of their own."""
+    time.sleep(2)
+    # Only keepalive finds the connections that a client has closed while it had no network.
+    poll_until(lambda: _has_few_clients(cluster), GONE_CLIENT_S + 10, 5)
+    findings: Findings = {}
+    for node, role in _roles(cluster):
+        names = (re.sub(r"-(node)?\d+$", "", task.thread.name) for task in node.program.tasks)
+        counts = Counter(f"threads {name}" for name in names if name != "client-idle")
+        counts["sockets"] = len(node.program.fds.files)
+        open_files = node.disk.list_open_files()
+        counts["open files beside the log"] = sum(not name.endswith(".seg") for name in open_files)
+        counts["child processes"] = len(node.machine.processes) - 1
+        counts["files beside the log"] = sum(
+            path.is_file() and not path.name.startswith("log-") for path in node.data_dir.rglob("*")
+        )
+        findings |= {(node, role, kind): count for kind, count in counts.items()}
+    return findings

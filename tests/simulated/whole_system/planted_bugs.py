@@ -1,0 +1,57 @@
+"""Bugs that CI's own seeds must catch. Each would pass if one of the simulator's bounds were too wide."""
+
+from __future__ import annotations
+
+from tests.project.mutants.table import Mutant
+
+PLANTED_BUGS = (
+    Mutant(
+        "proxy-forgets-idle-connections",
+        "the proxy's idle connections are not filed under their node, so they miss its verdict",
+        "kvstore/proxy/watch_list.py",
+        "                self._rest(upstream, connected_node)\n",
+        "                pass\n",
+    ),
+    Mutant(
+        "resume-forgets-its-progress",
+        "a resumed batch begins at its first command, and so fails",
+        "kvstore/execution/resume.py",
+        "cls(session.done_count, replies,",
+        "cls(0, replies,",
+    ),
+    Mutant(
+        "no-early-failover",
+        "a silent primary is replaced only after the election timeout",
+        "raft/core/failure_detector.py",
+        "self._doubt_ticks += ticks\n",
+        "self._doubt_ticks = ticks\n",
+    ),
+    Mutant(
+        "cluster-time-follows-the-wall-clock",
+        "a node estimates cluster time anew for each report",
+        "raft/apply/cluster_clock.py",
+        "        if not self.is_synchronized:\n            # The wall clock",
+        "        if True:\n            # The wall clock",
+    ),
+    Mutant(
+        "log-not-synced",
+        "the log is written, but never synced",
+        "raft/storage/wal.py",
+        "        if not fsync:\n",
+        "        if True:\n",
+    ),
+    Mutant(
+        "batch-misses-its-wake-up",
+        "writes behind a batch wait for their timer, although that batch is done",
+        "kvstore/connections/batch.py",
+        "        if self._writes.requests or self._early_ack_writes.requests:\n            self.step.schedule()\n",
+        "",
+    ),
+    Mutant(
+        "popped-element-is-not-watched",
+        "a node stops visiting a connection although its popped element is not acknowledged",
+        "kvstore/connections/client_timeouts.py",
+        " or pops.needs_check\n",
+        "\n",
+    ),
+)

@@ -1,0 +1,182 @@
+"""The simulator's seeds pass, replay exactly, catch planted bugs, reach most of the product, and explain a failure."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.simulated.whole_system.command import run_simulator
+from tests.simulated.whole_system.limits import Limit
+from tests.simulated.whole_system.planted_bugs import PLANTED_BUGS
+from tests.simulated.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of
+from tests.simulated.whole_system.workloads.tenants import Tenants
+from tests.support.pages import anchors
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.proof
+
+SCREEN_LINES = 35
+# The seeds that CI runs, each with its workloads and faults. The seed picks the setup.
+CI_SEEDS = {
+    18: (
+        "sessions,registers,orders,jobs,caches,"
+        "hang,partition,hang-at-a-step,hang,partition,cut-link,kill"
+    ),
+    17: (  # RWF_DSYNC
+        "orders,counters,transfers,watchers,"
+        "power-cut,crash-at-a-step,power-cut,failed-sync,power-cut,power-cut,lost-files"
+    ),
+    7: (
+        "locks,streamreaders,reports,"
+        "wrong-clock,failure-of-an-idle-primary,wrong-clock,end-of-all-nodes,wrong-clock,end-of-a-child-process"
+    ),
+    19: (  # a load balancer
+        "copies,jobs,orders,handoffs,"
+        "second-start,dropped-connections,jitter,bad-network,restart-of-a-proxy,pause-of-an-application"
+    ),
+    189: (  # a learner
+        "subscribers,replies,replicas,locks,"
+        "upgrade,planned-stop,rolling-restart,failovers,removal,address-of-another-cluster"
+    ),
+    93: (  # slow processors, and scheduled backups
+        "crowd,registers,questions,"
+        "stall-of-all-nodes,endless-batch-job,network-blip,rude-clients,wrong-password,misconfigured-client"
+    ),
+    2: (  # a witness, and small disks
+        "sessions,keycommands,jobs,subscribers,"
+        "flood-of-data,other-files-fill-a-disk,slow-disk,edit-of-the-users,revocation,forgotten-pause"
+    ),
+    57: (  # leases
+        "registers,caches,counters,"
+        "partition,cut-links,large-value-on-a-slow-link,spike-of-sizes,boot-before-the-address,newcomer-that-cannot-be-dialled"
+    ),
+    208: (  # the full one, with scheduled backups
+        "sessions,orders,jobs,watchers,locks,"
+        "lag-beyond-the-log,crash-in-a-snapshot,restore-under-clients,backup-under-load,kill"
+    ),
+    # In these, a mechanism could do more harm than the trouble that it cures (G19).
+    418: "orders,briefly-filled-disk",
+    1440: "jobs,death-of-a-worker",
+    66: "orders,deploy",
+    62: "orders,network-blip,partition,hang,partition,network-blip,hang",
+}
+# For each planted bug: the seed of CI that catches it, and the check that fails.
+CATCHES = {
+    "proxy-forgets-idle-connections": (66, "forgotten"),
+    "batch-misses-its-wake-up": (66, "wake-up"),
+    "popped-element-is-not-watched": (1440, "client deadline"),
+    "resume-forgets-its-progress": (19, "availability"),
+    "no-early-failover": (18, "wait"),
+    "cluster-time-follows-the-wall-clock": (7, "expiry"),
+    "log-not-synced": (17, "durability|status|at most once|order|halt|exit"),
+}
+
+
+def traces_in(output: str) -> dict[str, str]:
+    return dict(re.findall(r"^seed=(\d+) \w+ trace=([0-9a-f]{16}) ", output, re.MULTILINE))
+
+
+def run_ci_seed(seed: int, flags: str = "--no-shrink"):
+    return run_simulator(f"--seed {seed} --only {CI_SEEDS[seed]} {flags}")
+
+
+@pytest.mark.parametrize("seed", CI_SEEDS)
+def test_seed_passes(seed: int) -> None:
+    done = run_ci_seed(seed)
+
+    assert done.returncode == 0, done.stdout
+    assert re.search(
+        rf"^seed={seed} passed .* calls=\d{{3,}} excused=\d+% ", done.stdout, re.MULTILINE
+    )
+
+
+@pytest.mark.exhaustive
+def test_backups_go_on_after_a_restore_on_small_disks() -> None:
+    done = run_simulator("--seed 1808 --only sessions,restore-under-clients --no-shrink")
+
+    assert done.returncode == 0, done.stdout
+
+
+def test_seeds_of_ci_have_every_workload_and_fault() -> None:
+    """A part that does not fit its seed's setup would drop out in silence."""
+    plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
+
+    names = {name_of(part) for plan in plans for part in plan.parts.values()}
+    assert names == {*map(name_of, (*WORKLOADS, Tenants, *FAULTS))}
+    assert {plan.setup.has_pool for plan in plans} == {True, False}
+    assert {plan.setup.is_brief for plan in plans} == {True, False}
+
+
+@pytest.mark.parametrize("name", [each.name for each in PLANTED_BUGS])
+def test_seed_of_ci_catches_a_planted_bug(name: str) -> None:
+    seed, check = CATCHES[name]
+
+    done = run_ci_seed(seed, f"--no-shrink --mutant {name}")
+
+    assert re.search(rf'^FAILED check "({check})", at ', done.stdout, re.MULTILINE), done.stdout
+
+
+def test_seed_gives_the_same_trace_again() -> None:
+    """The second time it runs in another process, at other addresses, and as a replay does."""
+    first, again = (run_simulator(f"--seed 1009 {flag}") for flag in ("--no-shrink", "--log"))
+
+    assert [*traces_in(first.stdout)] == ["1009"]
+    assert traces_in(again.stdout) == traces_in(first.stdout)
+
+
+def test_each_limit_names_a_section_of_the_manual() -> None:
+    for limit in Limit:
+        page, _, anchor = limit.section.partition("#")
+        assert anchor in anchors((ROOT / page).read_text()), limit
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(3600)
+def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
+    done = run_simulator("--seed 1 --count 40 --reach --no-shrink")
+
+    counts = re.findall(r"^kvstore/(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE)
+    assert len(traces_in(done.stdout)) == 40, done.stdout
+    assert done.returncode == 0, done.stdout
+    assert [name for name, *_ in counts] == [
+        "connections",
+        "execution",
+        "client_state",
+        "service",
+        "feeds",
+        "scripts",
+        "proxy",
+        "failover",
+    ]
+    assert [name for name, called, total in counts if int(called) < 0.75 * int(total)] == []
+
+
+@pytest.mark.exhaustive
+def test_planted_bug_gives_a_shrunk_history_of_one_screen_and_the_command_that_replays_it() -> None:
+    """With several jobs, the machine's load would decide which seed fails first."""
+    done = run_simulator("--count 8 --jobs 1 -x --only orders,kill --mutant resent-without-resume")
+
+    report = done.stdout.rpartition("\n\n")[2].splitlines()
+    replay = run_simulator(report[-2].partition("tests.simulated.whole_system ")[2])
+    assert done.returncode == replay.returncode == 1
+    assert len(report) <= SCREEN_LINES
+    assert re.fullmatch(r"parts: \d+ orders(, \d+ kill){1,2}", report[2])
+    assert report[-3].startswith('FAILED check "at most once"')
+    assert report[-3] in replay.stdout
+
+
+def test_unknown_kind_of_part_is_refused_with_the_kinds_that_exist() -> None:
+    done = run_simulator("--only job")
+
+    assert done.returncode == 2
+    assert "there is no 'job'" in done.stdout
+    assert "jobs" in done.stdout
+
+
+def test_part_that_the_seed_lacks_is_refused() -> None:
+    """Or a mistyped replay would pass, like a bug that is fixed."""
+    done = run_simulator("--seed 1 --parts 99")
+
+    assert done.returncode == 2
+    assert "seed 1 has no part 99" in done.stdout
