@@ -91,14 +91,14 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "shared admission of simple commands",
-        "kvstore/connections/batch.py",
-        {"may_skip_admission and self._try_add_simple(": "False and self._try_add_simple("},
+        "kvstore/execution/routing.py",
+        {"may_skip_admission and (request := _take_simple(": "False and (request := _take_simple("},
         [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
     ),
     Heuristic(
         "preadmitted calls of scripts",
         "kvstore/scripts/runner.py",
-        {"READS_AND_WRITES if may_write else READS": "{}"},
+        {"preadmitted_commands(*map(_applies_to_of, self._conditions))": "{}"},
         [loads.script_calls(20, 50), loads.script_calls(500, 4)],
     ),
     Heuristic(

@@ -122,15 +122,15 @@ def line_changes(
 
 def recorded_names(store: KeyValueStore) -> list[str]:
     """Return the names of the users whose file line is recorded. The caller holds the store lock."""
-    first = filter(store._is_first_user, store.user_names())
-    return sorted(map(decode_arg, {*first, *store._file_user_names()}))
+    first = filter(store.is_first_user, store.user_names())
+    return sorted(map(decode_arg, {*first, *store.file_user_names()}))
 
 
 def first_text(store: KeyValueStore, name: bytes) -> bytes:
     """Return a user's stored rules if they are unchanged since the bootstrap, and b"" otherwise."""
     # Read the text before the check, because another thread may change the user in between.
     text = store.system_value(USER + name)
-    return text if text and store._is_first_user(name) else b""
+    return text if text and store.is_first_user(name) else b""
 
 
 def _parse(name: str, text: bytes | None) -> User | None:

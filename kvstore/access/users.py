@@ -156,27 +156,27 @@ class User:
         if spec.name == "SESSION" and argv[1].upper() == b"DO":
             argv = registry.unwrap_session(argv)
             spec = registry.lookup(argv)
-        found = self._root_permissions_denial(spec, argv)
+        found = self.root_permissions_denial(spec, argv)
         for selector in self.selectors:
             if found is None:
                 break
-            other = selector._root_permissions_denial(spec, argv)
+            other = selector.root_permissions_denial(spec, argv)
             found = other and max(found, other, key=_denial_rank)
         return found
 
-    def _root_permissions_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
+    def root_permissions_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Return why the user's root permissions deny this request, or None. Ignores selectors."""
         if "no_auth" in spec.flags:
             return None
         first_argument = argv[1] if len(argv) > 1 else b""
-        if not is_allowed(self._allowed_commands, spec, first_argument):
+        if not is_allowed(self.allowed_commands, spec, first_argument):
             subcommand = printable(first_argument) if spec.subcommands else ""
             name = f"{spec.name}|{subcommand}" if subcommand else spec.name
             return Denial("command", name.lower())
         return self._keys_denial(spec, argv) or self._channels_denial(spec, argv)
 
     @cached_property
-    def _allowed_commands(self) -> set[str]:
+    def allowed_commands(self) -> set[str]:
         return commands_allowed_by(self.command_rules)
 
     def _keys_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
@@ -189,7 +189,7 @@ class User:
         for at, name in enumerate(names):
             # Deny overlong names without matching them, which would be slow. No such key can be
             # written.
-            if len(name) > KEY_BYTES_MAX or not self._can_access_key(name, needed):
+            if len(name) > KEY_BYTES_MAX or not self.can_access_key(name, needed):
                 return Denial("key", printable(name), at)
             needed = needed_of_others
         return self._sort_pattern_denial(spec, argv)
@@ -217,7 +217,7 @@ class User:
 
     def can_read_key(self, key: bytes) -> bool:
         """Return whether the root permissions or a selector allow some command to read this key."""
-        return any(each._can_access_key(key, "R") for each in self._reading_selectors)
+        return any(each.can_access_key(key, "R") for each in self._reading_selectors)
 
     @property
     def can_read_all_keys(self) -> bool:
@@ -228,16 +228,16 @@ class User:
     def _reading_selectors(self) -> Sequence[User]:
         """The permission sets (root and selectors) that allow some command that reads values."""
         everyone = self, *self.selectors
-        return [each for each in everyone if not each._allowed_commands.isdisjoint(_VALUE_READS)]
+        return [each for each in everyone if not each.allowed_commands.isdisjoint(_VALUE_READS)]
 
     def can_follow_key(self, key: bytes) -> bool:
         """Whether FOLLOW may send this key's value to the user."""
         return any(
-            "follow" in each._allowed_commands and each._can_access_key(key, "R")
+            "follow" in each.allowed_commands and each.can_access_key(key, "R")
             for each in (self, *self.selectors)
         )
 
-    def _can_access_key(self, key: bytes, access: str) -> bool:
+    def can_access_key(self, key: bytes, access: str) -> bool:
         return any(matches(key) for matches in self._key_matchers[access])
 
     @cached_property

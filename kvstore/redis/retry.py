@@ -69,7 +69,7 @@ class GuardedRetry:
             requeue(session.pops, error)
         # As in redis-py, a subscriber stays connected after an exception such as KeyboardInterrupt.
         # It matches no replies to requests, so it cannot get out of step.
-        if connection is None or connection._is_subscriber():
+        if connection is None or connection.is_subscriber():
             return None
         return connection if connection.awaits_reply or find_interruption(error) else None
 

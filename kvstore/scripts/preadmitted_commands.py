@@ -1,17 +1,18 @@
 """The fast path for ``redis.call``: commands that need only a few checks at each call.
 
-``ScriptRunner._admit`` makes all checks of a call. For the commands in these tables, most checks
+``ScriptRunner._admit`` makes all checks of a call. For the commands in this table, most checks
 depend only on the command's name, and the command's function validates the arguments itself. So
 each call needs to check only the number of arguments, the length of the keys, and the ACL.
 
-Rule: these tables only skip checks that would pass. Every refusal comes from ``_admit``.
+Rule: the shortcut only skips checks that would pass. Every refusal comes from ``_admit``.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Final
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
@@ -37,20 +38,18 @@ PreadmittedCommands = Mapping[bytes, PreadmittedCommand]  # by name, in upper an
 def _is_eligible(spec: CommandSpec) -> bool:
     """Whether a command can take the fast path.
 
-    It must be a command on keys that scripts may call, and its own function must do all the
-    validation of its arguments.
+    It must be a command on keys whose own function does all the validation of its arguments.
     """
     return (
         spec.name in COMMAND_FUNCTIONS
         and spec.function_validates
         and spec.first_key == 1
-        and spec.flags.isdisjoint({"noscript", "primary"})
+        and "primary" not in spec.flags
         and not (spec.more_keys or spec.subcommands or spec.wait_ms)
     )
 
 
-# The table for a script that may write, on a node that is not out of memory or disk space.
-READS_AND_WRITES: Final[PreadmittedCommands] = {
+ELIGIBLE: Final[PreadmittedCommands] = {
     name: PreadmittedCommand(
         spec,
         abs(spec.arity),
@@ -61,6 +60,13 @@ READS_AND_WRITES: Final[PreadmittedCommands] = {
     for name, spec in SPECS_BY_NAME.items()
     if _is_eligible(spec)
 }
-READS: Final[PreadmittedCommands] = {
-    name: command for name, command in READS_AND_WRITES.items() if "write" not in command.spec.flags
-}
+
+
+@cache  # There are only a few combinations of conditions.
+def preadmitted_commands(*needs_check: Callable[[CommandSpec], bool]) -> PreadmittedCommands:
+    """Return the eligible commands for which none of these functions demands a check."""
+    return {
+        name: command
+        for name, command in ELIGIBLE.items()
+        if not any(applies_to(command.spec) for applies_to in needs_check)
+    }

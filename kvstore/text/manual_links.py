@@ -2,7 +2,7 @@
 
 In a source checkout, messages name the files, such as ``python cluster_manager.py`` and
 ``docs/SECURITY.md``. An installed copy names its commands instead, such as ``kv-cluster manual
-security``. ``tests/test_manual.py`` checks that every linked page and section exists.
+security``. ``tests/project/test_manual.py`` checks that every linked page and section exists.
 """
 
 from __future__ import annotations

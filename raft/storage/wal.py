@@ -271,7 +271,7 @@ class ReplicationLog:
         would then stay, and look like corruption after a restart.
         """
         last = self._last_segment
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         with translate_disk_errors:
             self._disk.ftruncate(last.fd, last.records_end)
             self._disk.fsync(last.fd)
@@ -284,7 +284,7 @@ class ReplicationLog:
         # corruption.
         record = encode_record(hard_state, *entry_buffers(entries))
         assert len(record) <= RECORD_BYTES_MAX, f"a record of {len(record)} bytes"
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         first = entries[0].index if entries else self.last_index + 1
         last = self._last_segment
         offset = next_record_offset(last.records_end)
@@ -317,7 +317,7 @@ class ReplicationLog:
 
         The last segment is never removed. A saved state must already cover the dropped entries.
         """
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         kept = {}
         if self._keep_dropped:
             kept = {
@@ -341,7 +341,7 @@ class ReplicationLog:
         """
         assert self.identity is not None, "a log belongs to a member before it says anything"
         assert 0 <= term <= self._index.hard_state.term
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         older = list(self._segments)
         try:
             self._create_segment(index + 1, term, is_reset=True)
@@ -364,7 +364,7 @@ class ReplicationLog:
         temporary = path.with_suffix(".json.tmp")
         data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
 
-        self._mark_write_in_progress()
+        self._assume_broken_until_done()
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             write_all(self._disk.pwrite, fd, data, 0)
@@ -476,7 +476,7 @@ class ReplicationLog:
     def _last_segment(self) -> Segment:
         return self._segments[self._last_sequence]
 
-    def _mark_write_in_progress(self) -> None:
+    def _assume_broken_until_done(self) -> None:
         """Begin a change to the log's files. Raises OSError if an earlier change has failed.
 
         This sets ``_broken``, which the caller clears on success. So a change that fails halfway

@@ -73,7 +73,7 @@ class TlsSocket(socket.socket):
             self._receive_handshake(0)
         self.settimeout(before_s)
 
-    def _continue_handshake(self) -> bool:
+    def continue_handshake(self) -> bool:
         """Do as much of the handshake as is possible without waiting. True if it is complete.
 
         Raises the same errors as ``handshake``. BlockingIOError means that the socket is not ready,
@@ -296,7 +296,7 @@ class Certificates:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
-    def _loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
+    def loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
         """Like ``server_context``, but without checking the files for changes.
 
         The context is at least as recent as the last call of ``alarm``.

@@ -6,7 +6,7 @@ releases.
 
 Rule: a constant may change only with a new cluster level, the feature version that a cluster moves
 to once all its members support it (``kvstore/version.py``). The old value must stay in use in
-clusters below that level. ``tests/offered`` checks this by replaying a recorded log and comparing
+clusters below that level. ``tests/compatibility/releases`` checks this by replaying a recorded log and comparing
 the resulting hash.
 """
 

@@ -18,8 +18,14 @@ from raft.status import Availability
 from tests.kvstore.execution.test_resume import Batch, Wire
 from tests.raft.support.raft_servers import membership
 from tests.raft.support.waits import eventually
-from tests.support.cluster import WAIT_TIMEOUT_S
-from tests.support.prompt_node import PromptInternalApi, PromptNode, agree_on, blocked, connect
+from tests.support.in_process.prompt_node import (
+    PromptInternalApi,
+    PromptNode,
+    agree_on,
+    blocked,
+    connect,
+)
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 Dial = Callable[..., Wire]
 
@@ -166,7 +172,7 @@ def test_node_when_waiting_helps_nobody_then_it_does_not(server, dial, is_cut_of
     else:
         monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: False)
 
-    assert not server._move_clients()
+    assert not server.move_clients()
 
     assert is_open(wire)
     with pytest.raises(ConnectionRefusedError):

@@ -29,7 +29,7 @@ from kvstore.protocol.replies import Encoded, join_encoded
 from kvstore.service.service import Service
 from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
 
 PASSWORD: Final = "a-password-for-tests"
 _FIRST_ID: Final = 2**61
@@ -146,6 +146,7 @@ class NodeConnection(asyncio.Protocol):
         last = items[-1]
         is_pop = isinstance(last, list) and last[0] == b"BLPOP"
         self._awaited_key = last[1].decode() if is_pop else ""  # type: ignore[index]
+        self._client.unacked_pops.ack_all()
         record_arrival(self._client, items)
         self._replies = self._executor.execute(items)
 

@@ -1,0 +1,226 @@
+"""Three nodes with an operator's connection to each, for the tests of request paths.
+
+No election happens while they run, so each path leads to the same node for a whole module.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self
+
+from kvstore.errors import KVError
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.replies import Reply
+from kvstore.settings.address import Address
+from tests.support.processes.cluster import (
+    ANSWER_S,
+    NO_ELECTIONS,
+    Cluster,
+    RespConnection,
+    eventually,
+)
+from tests.support.processes.proxy import ProxyProcess
+
+PASSWORD: Final = "a-long-password"
+REQUEST_BYTES_MAX: Final = 1024 * 1024
+FLAGS: Final = (
+    *("--fsync=no", "--notify-keyspace-events=KEA"),
+    f"--max-request-bytes={REQUEST_BYTES_MAX}",
+)
+_CALLS: Final = re.compile(r"(calls|rejected_calls|failed_calls)=(\d+)")
+
+_COUNTER: Final = re.compile(r"^(\w+_(?:total|count|sum|bucket)\b.*) (\S+)$", re.MULTILINE)
+
+_numbers = itertools.count()
+
+
+def fresh(prefix: str = "own") -> str:
+    """A name that nobody has used."""
+    return f"{prefix}:{next(_numbers)}"
+
+
+# What a request has added to the figures will be there soon: some are noted after the reply was sent.
+soon = partial(eventually, within_s=ANSWER_S)
+
+
+class Nodes:
+    """The cluster of a module."""
+
+    proxy_type = ProxyProcess
+
+    def __init__(self, *flags: str, server_script: Path = SERVER_SCRIPT) -> None:
+        flags = *NO_ELECTIONS, *FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
+        self.cluster = Cluster(*flags, server_script=server_script)
+
+    def __enter__(self) -> Self:
+        self.cluster.__enter__()
+        self.primary = self.cluster.primary()
+        self.secondary, self._bystander = self.cluster.others(self.primary)
+        self._operators = {node_id: self.cluster.resp(node_id) for node_id in self.cluster.node_ids}
+        self._proxies: dict[str, ProxyProcess] = {}
+        self._closing = ExitStack()
+        self._closing.callback(self.cluster.close)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        for operator in self._operators.values():
+            operator.close()
+        self._closing.close()
+
+    @property
+    def node_ids(self) -> tuple[str, ...]:
+        return tuple(self._operators)
+
+    def address(self, node_id: str) -> Address:
+        return self.cluster.address(node_id)
+
+    def http_address(self, node_id: str) -> Address:
+        return Address("127.0.0.1", self.cluster.node(node_id).http_port)
+
+    def proxy(self, node_id: str) -> ProxyProcess:
+        """The kv-proxy that uses this node. It starts at the first call."""
+        if node_id not in self._proxies:
+            proxy = self.proxy_type([self.address(node_id)])
+            self._proxies[node_id] = self._closing.enter_context(proxy)
+        return self._proxies[node_id]
+
+    # ---- What operators do ----
+
+    def ask(self, *args: str, at: str = "", database: int = 0) -> Any:
+        """The reply of a node, or of the primary. Raises an error that it answers."""
+        operator = self._operators[at or self.primary]
+        if database:
+            operator.ask("SELECT", str(database))
+        reply = operator.ask(*args)
+        if database:
+            operator.ask("SELECT", "0")
+        if isinstance(reply, KVError):
+            raise reply
+        return reply
+
+    def everywhere(self, *args: str) -> None:
+        for node_id in self.node_ids:
+            self.ask(*args, at=node_id)
+
+    def exists(self, key: str, database: int = 0) -> bool:
+        return bool(self.ask("EXISTS", key, database=database))
+
+    @contextmanager
+    def setting(self, name: str, value: str) -> Iterator[None]:
+        """Another value at all nodes, for a while."""
+        _, before = self.ask("CONFIG", "GET", name)
+        self.everywhere("CONFIG", "SET", name, value)
+        try:
+            yield
+        finally:
+            self.everywhere("CONFIG", "SET", name, before.decode())
+
+    def new_user(self, *rules: str) -> str:
+        """Create a user who may do everything with their own keys, but for these rules; return the name."""
+        name = f"user{next(_numbers)}"
+        common = ("on", f">{PASSWORD}", "~own:*", "&own:*", "+@all")
+        self.ask("ACL", "SETUSER", name, *common, *rules)
+        self.everywhere("EXISTS", "k")  # who reads knows all that was written before
+        return name
+
+    @contextmanager
+    def pause(self, at: str, mode: str) -> Iterator[None]:
+        """CLIENT PAUSE at this node. In the end no node is about to hear of it any more."""
+        mark = fresh("mark")
+        with ExitStack() as stack:
+            listeners = [stack.enter_context(Listener(self, node_id)) for node_id in self.node_ids]
+            for listener in listeners:
+                listener.ask("SUBSCRIBE", "request_paths")
+            self.ask("CLIENT", "PAUSE", "600000", mode, at=at)
+            try:
+                yield
+            finally:
+                self.ask("CLIENT", "UNPAUSE", at=at)
+                self.ask("PUBLISH", "request_paths", mark, at=at)
+                for listener in listeners:
+                    listener.until(mark)
+
+    # ---- What they see ----
+
+    def info(self, section: str, at: str) -> dict[str, str]:
+        text = self.ask("INFO", section, at=at)
+        assert isinstance(text, bytes)
+        rows = (line.partition(":") for line in text.decode().splitlines())
+        return {name: value for name, colon, value in rows if colon}
+
+    def calls(self) -> Counter[tuple[str, str]]:
+        """Of all nodes together: how many calls of each command were done, refused, and failed."""
+        found: Counter[tuple[str, str]] = Counter()
+        for node_id in self.node_ids:
+            for name, row in self.info("commandstats", node_id).items():
+                for kind, count in _CALLS.findall(row):
+                    found[name.removeprefix("cmdstat_").upper(), kind] += int(count)
+        return found
+
+    def stats(self) -> Counter[str]:
+        """All figures of INFO stats and errorstats that only grow, of all nodes together."""
+        found: Counter[str] = Counter()
+        for node_id in self.node_ids:
+            stats = self.info("stats", node_id)
+            names = ("total_commands_processed", "total_error_replies")
+            found.update({name: int(stats[name]) for name in names})
+            for name, row in self.info("errorstats", node_id).items():
+                found[name] += int(row.removeprefix("count="))
+        return found
+
+    def lookups(self) -> Counter[str]:
+        """The keyspace hits and misses of the cluster, each counted once.
+
+        Every node counts a read that goes through the log. The node that no path leads to has
+        only those, so its figures are what the other two have in common.
+        """
+        self.everywhere("DBSIZE")  # each node has applied all entries
+        found: Counter[str] = Counter()
+        for node_id, sign in ((self.primary, 1), (self.secondary, 1), (self._bystander, -1)):
+            stats = self.info("stats", node_id)
+            for name in ("hits", "misses"):
+                found[name] += sign * int(stats[f"keyspace_{name}"])
+        return found
+
+    def metrics(self) -> dict[str, float]:
+        """The counters of each node for Prometheus, by the node and their name with its labels."""
+        found = {}
+        for node_id in self.node_ids:
+            port = self.cluster.node(node_id).http_port
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=ANSWER_S) as it:
+                rows = _COUNTER.findall(it.read().decode())
+            found.update({f"{node_id} {name}": float(value) for name, value in rows})
+        return found
+
+
+class Listener:
+    """A client that gets messages, and reads them up to a mark that came later.
+
+    So it sees that something has *not* come, however slow the machine is.
+    """
+
+    def __init__(self, nodes: Nodes, at: str) -> None:
+        self.connection: RespConnection = nodes.cluster.resp(at)
+        self.replies = self.connection.replies()
+
+    def ask(self, *args: str) -> Reply:
+        self.connection.send(*args)
+        return next(self.replies)
+
+    def until(self, mark: str) -> list[str]:
+        """What came before the one that has the mark."""
+        return [*itertools.takewhile(lambda message: mark not in message, map(str, self.replies))]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.connection.close()

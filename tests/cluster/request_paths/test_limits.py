@@ -1,0 +1,129 @@
+"""Memory limits, size limits, pauses and eviction, on each request path."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.errors import KVError, OutOfMemoryError
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
+from tests.cluster.request_paths.nodes import REQUEST_BYTES_MAX, Nodes, fresh, soon
+from tests.cluster.request_paths.paths import BasicPath, Function
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+def test_write_when_memory_has_run_out_then_nothing_is_written(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Redis refuses an EXEC too, if its commands were queued before. A move adds nothing, so it passes."""
+    key, is_move = fresh(), request_path.writes == "BLMOVE"
+    request_path.feed(key)
+    request_path.begin(*request_path.writing(key))
+    with nodes.setting("maxmemory", "1"):
+        request_path.send_rest()
+
+        assert ("new" if is_move else "used memory > 'maxmemory'") in str(request_path.reply())
+    assert bool(nodes.exists(key)) == is_move
+
+
+def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Also as the first requests of a client. A function needs ``allow-oom``, as in Redis."""
+    key, other = fresh(), fresh()
+    request_path.fill(key)
+    request_path.fill(other)
+    with nodes.setting("maxmemory", "1"):
+        deleted = request_path.execute("DEL", other)
+        read = request_path.execute(*request_path.reading(key))
+
+    if isinstance(request_path, Function):
+        assert isinstance(deleted, OutOfMemoryError)
+        assert isinstance(read, OutOfMemoryError)
+    else:
+        assert deleted == 1
+        assert not isinstance(read, KVError)
+
+
+def test_short_write_that_creates_more_than_fits_is_refused(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    key = fresh()
+    with nodes.setting("maxmemory", "20mb"):
+        assert "it needs about" in str(request_path.execute("SETBIT", key, "400000000", "1"))
+    assert not nodes.exists(key)
+
+
+def test_short_writes_that_together_create_more_than_fits_then_the_last_are_refused(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Each would fit beside the data that was there when it arrived."""
+    nodes.ask("FLUSHALL")
+    keys = [fresh() for _ in range(4)]
+    with nodes.setting("maxmemory", "12mb"):
+        request_path.execute_all([("SETRANGE", key, "10000000", "x") for key in keys])
+
+    assert nodes.ask("DEL", *keys) == 2
+
+
+def test_key_that_is_too_long_is_refused(nodes: Nodes, request_path: BasicPath) -> None:
+    key = fresh() + "k" * KEY_BYTES_MAX
+
+    assert isinstance(request_path.execute(*request_path.writing(key)), KVError)
+
+
+def test_request_that_is_too_large_is_refused(nodes: Nodes, request_path: BasicPath) -> None:
+    key = fresh()
+
+    assert isinstance(request_path.execute("SET", key, "v" * REQUEST_BYTES_MAX), KVError)
+    assert not nodes.exists(key)
+
+
+@pytest.mark.parametrize(("mode", "what"), [("WRITE", "write"), ("WRITE", "read"), ("ALL", "read")])
+def test_request_when_clients_are_paused_then_it_waits(
+    nodes: Nodes, request_path: BasicPath, mode: str, what: str
+) -> None:
+    key = fresh()
+    (request_path.feed if what == "write" else request_path.fill)(key)
+    request_path.begin(*(request_path.writing if what == "write" else request_path.reading)(key))
+    with nodes.pause(request_path.node_id, mode):
+        request_path.send_rest()
+        if mode == "WRITE" and what == "read" and not request_path.may_write:
+            soon(lambda: request_path.is_answered, "it is done at once")
+        for _ in range(100):  # a request that does not wait is done before so many others
+            nodes.ask("MEMBER", "LIST", at=request_path.node_id)
+        if what == "write":
+            assert not nodes.exists(key)
+        elif mode == "ALL" or request_path.may_write:
+            assert not request_path.is_answered
+
+    assert not isinstance(request_path.reply(), KVError)
+
+
+def test_key_that_is_read_on_this_path_is_not_evicted(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Eviction tells accesses apart by their times, and learns of them a moment later."""
+    keys, unread = [fresh() for _ in range(5)], [fresh() for _ in range(300)]
+    other_node = nodes.secondary if request_path.node_id == nodes.primary else nodes.primary
+
+    def used_bytes() -> int:
+        return int(nodes.info("memory", nodes.primary)["used_memory"])
+
+    def idle_s(key: str) -> int:
+        return int(nodes.ask("OBJECT", "IDLETIME", key, at=other_node))
+
+    with nodes.setting("maxmemory-policy", "allkeys-lru"):
+        nodes.ask("FLUSHALL")
+        for key in keys:
+            request_path.fill(key, "f" * 1000)
+        nodes.ask("MSET", *(arg for key in unread for arg in (key, "f" * 1000)))
+        soon(lambda: idle_s(unread[0]), "the keys are idle")
+        for key in keys:
+            request_path.execute(*request_path.reading(key))
+        soon(lambda: idle_s(unread[0]) > max(map(idle_s, keys)), "the reads are known")
+        limit = used_bytes() // 2
+        with nodes.setting("maxmemory", str(limit)):
+            soon(lambda: used_bytes() <= limit, "keys are evicted")
+
+    assert nodes.ask("EXISTS", *keys) == len(keys)

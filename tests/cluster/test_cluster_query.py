@@ -1,0 +1,75 @@
+"""Cluster queries on real nodes, with a node that hangs or runs an older version."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from kvstore.manager.manager import SERVER_SCRIPT
+from tests.support.processes.cluster import ENDLESS_TIMERS, NO_ELECTIONS, Cluster, RespConnection
+from tests.support.processes.older_server import older_program
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+def _listen_at_each(cluster: Cluster, stack: ExitStack) -> None:
+    for name in cluster.node_ids:
+        listener = stack.enter_context(cluster.resp(name))
+        assert listener.ask("SUBSCRIBE", "news") == [b"subscribe", b"news", 1]
+        assert listener.ask("PSUBSCRIBE", f"{name}*") == [b"psubscribe", name.encode() + b"*", 2]
+
+
+def _counts(asking: RespConnection) -> list[object]:
+    found = asking.ask("PUBSUB", "NUMSUB", "news")
+    assert isinstance(found, list)
+    return [found[1], asking.ask("PUBSUB", "NUMPAT")]
+
+
+def _are_counted(asking: RespConnection) -> bool:
+    return _counts(asking) == [3, 3]
+
+
+def test_node_that_hangs_then_others_answer_without_it_and_wait_for_it_once() -> None:
+    with Cluster(*NO_ELECTIONS) as cluster, ExitStack() as stack:
+        _listen_at_each(cluster, stack)
+        hung = cluster.secondaries()[0]
+        asking = [stack.enter_context(cluster.resp(name)) for name in cluster.others(hung)]
+        for each in asking:
+            cluster.eventually(partial(_are_counted, each), "all nodes are counted")
+
+        cluster.suspend(hung)
+        for each in asking:
+            assert _counts(each) == [2, 2]
+        began_s = time.monotonic()
+        for _ in range(100):
+            assert _counts(asking[0]) == [2, 2]
+        assert time.monotonic() - began_s < 100  # a second per query would take 200
+
+        cluster.resume(hung)
+        cluster.eventually(lambda: _counts(asking[0]) == [3, 3], "it is asked again")
+
+
+def test_upgrade_when_half_done_then_nodes_of_0_5_0_are_not_queried(tmp_path: Path) -> None:
+    """That version exits on messages that it does not know."""
+    older = older_program(tmp_path, "0.5.0")
+    with Cluster(*ENDLESS_TIMERS, server_script=older) as cluster, ExitStack() as stack:
+        cluster.run_program(SERVER_SCRIPT)
+        old, *upgraded = cluster.node_ids
+        for name in upgraded:
+            cluster.kill(name)
+            cluster.heal()
+        _listen_at_each(cluster, stack)
+        asking = stack.enter_context(cluster.resp(upgraded[0]))
+        cluster.eventually(lambda: _counts(asking) == [2, 2], "the upgraded nodes answer")
+        assert cluster.ask(old, "STATUS")["status"] == "OK"
+
+        cluster.kill(old)
+        cluster.heal()
+        listener = stack.enter_context(cluster.resp(old))
+        listener.ask("SUBSCRIBE", "news")
+
+        cluster.eventually(lambda: _counts(asking) == [3, 2], "all three answer")

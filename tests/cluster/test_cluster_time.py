@@ -1,0 +1,99 @@
+"""Nodes whose wall clocks are wrong, jump, and come back: what expires, and when."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+import pytest
+
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+from tests.support.processes.cluster import SHORT_TIMERS
+
+pytestmark = pytest.mark.proof
+
+HOUR_S = 3600
+LOCK_S = 2
+
+
+def set_clocks(nodes: Iterable[Node], ahead_s: float) -> None:
+    for node in nodes:
+        node.machine.wall_offset_s = ahead_s
+
+
+def restart_all(cluster: Cluster, ahead_s: float) -> None:
+    """Kill all nodes, and start them with clocks that are so far ahead."""
+    for node in cluster.nodes:
+        node.kill()
+    set_clocks(cluster.nodes, ahead_s)
+    for node in cluster.nodes:
+        node.start()
+    cluster.await_ready()
+
+
+@pytest.mark.parametrize("who", ["the primary", "all"])
+@simulated
+def test_lock_after_a_wall_clock_was_ahead_lasts_as_long_as_it_should(who: str) -> None:
+    """One write in the future, as after a wrong NTP answer, must not stop cluster time."""
+    cluster = Cluster.found(*SHORT_TIMERS)
+    primary = cluster.primary()
+    nodes = [primary] if who == "the primary" else cluster.nodes
+    set_clocks(nodes, HOUR_S)
+    assert primary.call("SET", "x", 1) == "OK"
+    set_clocks(nodes, 0)
+
+    began_s = time.monotonic()
+    assert primary.call("SET", "lock", "me", "NX", "EX", LOCK_S) == "OK"
+    eventually(lambda: primary.call("GET", "lock") is None, "the lock ends")
+
+    assert LOCK_S <= time.monotonic() - began_s < LOCK_S + 0.5
+    unix_s = int(time.time()) + 600
+    eventually(
+        lambda: primary.call("SET", "e", 1, "EXAT", unix_s) == "OK" and primary.call("EXISTS", "e"),
+        "a moment in the future is in the future",
+    )
+
+
+@simulated
+def test_lock_when_a_primary_whose_clock_is_ahead_dies_keeps_its_time() -> None:
+    """The next primary goes on from cluster time, not from its own wall clock."""
+    cluster = Cluster.found(*SHORT_TIMERS)
+    primary = cluster.primary()
+    set_clocks([primary], 60)
+    eventually(lambda: "60 s ahead" in str(primary.status()["trouble"]), "the wrong clock is named")
+    assert primary.call("SET", "lock", "me", "PX", 600_000) == "OK"
+
+    primary.kill()
+
+    assert 590_000 < cluster.primary().call("PTTL", "lock") <= 600_000
+
+
+@simulated
+def test_time_while_all_nodes_are_down_counts_by_the_clocks() -> None:
+    """An hour passes while nothing runs: what had less is gone."""
+    cluster = Cluster.found(*SHORT_TIMERS)
+    assert cluster.primary().call("SET", "short", "v", "EX", 1800) == "OK"
+    assert cluster.primary().call("SET", "long", "v", "EX", 7200) == "OK"
+
+    restart_all(cluster, HOUR_S)
+
+    assert cluster.primary().call("TTL", "short") == -2
+    assert HOUR_S - 10 < cluster.primary().call("TTL", "long") <= HOUR_S
+
+
+@simulated
+def test_time_to_live_after_clocks_were_corrected_and_the_power_failed_goes_on() -> None:
+    """The offset of Unix time is only in the log, which a new primary has to apply first."""
+    cluster = Cluster.found(*SHORT_TIMERS)
+    primary, unix_s = cluster.primary(), int(time.time()) + HOUR_S + 600
+    assert primary.call("SET", "k", "v", "EX", 1800) == "OK"
+    set_clocks(cluster.nodes, HOUR_S)
+    eventually(
+        lambda: primary.call("SET", "e", 1, "EXAT", unix_s) and primary.call("TTL", "e") <= 600,
+        "the new time is agreed on",
+    )
+
+    restart_all(cluster, HOUR_S)
+
+    assert 1700 < cluster.primary().call("TTL", "k") <= 1800

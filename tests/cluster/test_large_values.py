@@ -1,0 +1,153 @@
+"""Large values over slow links, on real processes: the service goes on for everybody else."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import pairwise, permutations
+from pathlib import Path
+from typing import cast
+
+import pytest
+import redis
+
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.version import PROGRAM
+from tests.cluster.chaos.links import LinkConditions, Network
+from tests.cluster.chaos.stage import ChaosCluster
+from tests.support.processes.cluster import Cluster, RespConnection, TermWatch
+from tests.support.processes.older_server import older_program
+from tests.support.sampling import sample
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+# It takes each link twice the longest election timeout.
+VALUE_BYTES = 12 << 20
+SLOW = LinkConditions(bytes_per_s=1.5 * (1 << 20))
+TIMEOUT_S = 300.0
+TIMERS = ("--heartbeat-interval=0.5", "--election-timeout=3.0-4.0")
+
+
+@pytest.fixture
+def network() -> Iterator[Network]:
+    with closing(Network(1)) as network:
+        yield network
+
+
+@pytest.fixture
+def slow_cluster(network: Network) -> Iterator[ChaosCluster]:
+    with ChaosCluster(network, *TIMERS, nodes=3) as cluster:
+        network.change(permutations(cluster.node_ids, 2), SLOW)
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    "at", sample(["the primary", "a secondary", "the only secondary"], every=2, offset=1)
+)
+def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_client(
+    network: Network, slow_cluster: ChaosCluster, at: str
+) -> None:
+    """If only complete entries counted as contact, the followers would depose leader after leader.
+
+    A small write's wait is measured in the bytes that are replicated meanwhile, not in seconds.
+    """
+    cluster = slow_cluster
+    with TermWatch(cluster) as watch, ThreadPoolExecutor(1) as pool:
+        primary = watch.await_primary()
+        secondary, third = cluster.others(primary)
+        if at == "the only secondary":
+            cluster.kill(third)
+        asked_node = primary if at == "the primary" else secondary
+        large = RespConnection(cluster.address(asked_node), timeout_s=TIMEOUT_S)
+        small = cluster.resp(primary)
+
+        def replicated_bytes() -> int:
+            return max(network.delivered_bytes[primary, each] for each in (secondary, third))
+
+        progress = [replicated_bytes()]
+        answer = pool.submit(large.ask, "SET", "large", b"x" * VALUE_BYTES)
+        while not answer.done():
+            assert small.ask("SET", "small", "1") == "OK"
+            progress.append(replicated_bytes())
+
+        assert answer.result() == "OK"
+        assert len(watch.primaries) == 1
+        assert max(after - before for before, after in pairwise(progress)) < VALUE_BYTES / 4
+        assert replicated_bytes() > VALUE_BYTES, "the value has taken the links that are measured"
+    cluster.heal()
+    cluster.await_in_sync()
+
+
+@pytest.mark.parametrize("version", sample(["0.4.0", "0.5.0"], every=2, offset=1))
+def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
+    tmp_path: Path, version: str
+) -> None:
+    """An older primary sends legacy chunks, a new one whole entries, and finally chunks."""
+    network = Network(1)
+    cluster = ChaosCluster(
+        network, *TIMERS, nodes=3, server_script=older_program(tmp_path, version)
+    )
+
+    def write(key: str, node_id: str) -> None:
+        with cluster.resp(node_id) as connection:
+            assert connection.ask("SET", key, key.encode() * (1 << 20)) == "OK"
+        cluster.await_in_sync()
+
+    try:
+        cluster.heal()
+        first, second, third = cluster.primary(), *cluster.secondaries()
+        cluster.run_program(SERVER_SCRIPT)
+        for node_id in (second, third):
+            cluster.kill(node_id)
+            cluster.heal()
+        network.change(permutations(cluster.node_ids, 2), SLOW)
+        assert cluster.primary() == first
+        write("pieces", first)
+        network.heal()  # these links pass frames only as a whole
+        cluster.ask(first, "FAILOVER")
+        write("whole", cluster.primary([second, third]))
+        cluster.kill(first)
+        cluster.heal()
+        cluster.eventually(lambda: cluster.await_in_sync()["level"] == PROGRAM.level, "all agree")
+        write("parts", first)
+        with cluster.resp(first) as connection:
+            for key in ("pieces", "whole", "parts"):
+                assert connection.ask("GET", key) == key.encode() * (1 << 20)
+    finally:
+        cluster.close()
+        network.close()
+
+
+def test_large_value_is_written_on_every_request_path() -> None:
+    """At the primary and at a secondary; beside other clients' writes, which a script has to bear."""
+    value = bytes(range(256)) * (3 << 12)
+    script = "return redis.call('SET', KEYS[1], ARGV[1])"
+    with Cluster(*TIMERS) as cluster, ThreadPoolExecutor(1) as pool:
+        is_over = threading.Event()
+
+        def write_small() -> None:
+            with cluster.resp(cluster.primary()) as small:
+                while not is_over.is_set():
+                    assert small.ask("SET", "small", "1") == "OK"
+
+        others = pool.submit(write_small)
+        try:
+            for node_id in (cluster.primary(), cluster.secondaries()[0]):
+                with redis.Redis(*cluster.address(node_id), socket_timeout=TIMEOUT_S) as client:
+                    client.flushall()
+                    assert client.set("alone", value, ex=1000)
+                    assert client.eval(script, 1, "script", value) == b"OK"
+                    for key in ("pipeline", "multi"):
+                        many = client.pipeline(transaction=key == "multi")
+                        many.set(key, "first").append(key, value).set(f"{key}2", value).strlen(key)
+                        assert many.execute() == [True, 5 + len(value), True, 5 + len(value)]
+                    assert client.rpush("list", value) == 1
+                    assert client.blpop(["list"]) == (b"list", value)
+                    assert client.mget("alone", "script", "pipeline2", "multi2") == [value] * 4
+                    assert 0 < cast("int", client.ttl("alone")) <= 1000
+        finally:
+            is_over.set()
+        others.result()
+        cluster.await_in_sync()

@@ -1,0 +1,144 @@
+"""Three nodes as their clients see them: a time without a primary, expiry, and redirects if set."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import time
+
+import pytest
+
+from kvstore.commands.registry import crc16_slot
+from kvstore.errors import NoPrimaryError, NotPrimaryError, OutcomeUnknownError
+from kvstore.protocol.resp import encode_request
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+# ---- Replies that carry clients across a failover ----------------------------------------------
+
+
+def test_secondary_when_asked_for_a_key_then_moved_names_slot_and_primary(
+    refusing_trio: Cluster,
+) -> None:
+    """Redis' cluster clients need the slot. That of ``foo`` is 12182, by Redis' own documentation."""
+    primary = refusing_trio.primary()
+    host, port = refusing_trio.address(primary)
+    secondary = refusing_trio.address(refusing_trio.others(primary)[0])
+
+    with socket.create_connection(secondary) as sock:
+        sock.sendall(encode_request([b"GET", b"foo"]) + encode_request([b"SET", b"{tag}x", b"1"]))
+        sock.shutdown(socket.SHUT_WR)
+        with sock.makefile("rb") as file:
+            moved = file.read()
+
+    slot = crc16_slot(b"tag")
+    assert moved == f"-MOVED 12182 {host}:{port}\r\n-MOVED {slot} {host}:{port}\r\n".encode()
+
+
+def test_primary_when_it_steps_down_then_it_closes_its_client_connections(
+    refusing_trio: Cluster,
+) -> None:
+    """So clients look for the new primary. A write that waits first gets UNKNOWN (promise G4)."""
+    primary = refusing_trio.primary()
+    with refusing_trio.resp(primary) as idle, refusing_trio.resp(primary) as writer:
+        assert idle.ask("SET", "k", "before") == "OK"
+        refusing_trio.suspend(*refusing_trio.others(primary))
+        writer.send("SET", "k", "during")
+
+        assert list(idle.replies()) == []
+        (reply,) = writer.replies()
+
+    assert isinstance(reply, OutcomeUnknownError)
+
+
+def test_no_primary_when_it_stays_so_then_a_pipeline_is_held_once_and_refused(
+    refusing_trio: Cluster,
+) -> None:
+    """For 1 to 2 s. Then it gets CLUSTERDOWN, after which clients try again by themselves.
+
+    If each change between reads and writes were held, a thousand would take half an hour.
+    """
+    alone = refusing_trio.others(refusing_trio.primary())[0]
+    refusing_trio.leave_alone(alone)
+    refusing_trio.eventually(
+        lambda: _has_no_primary(refusing_trio, alone), "it knows of no primary"
+    )
+
+    with refusing_trio.resp(alone) as connection:
+        began_s = time.monotonic()
+        for _ in range(int(WAIT_TIMEOUT_S)):
+            connection.send("GET", "k")
+            connection.send("SET", "k", "v")
+        replies = list(itertools.islice(connection.replies(), 2 * int(WAIT_TIMEOUT_S)))
+
+    assert all(isinstance(reply, NoPrimaryError) for reply in replies)
+    # One second for each change would be twice as long.
+    assert 1.0 < time.monotonic() - began_s < WAIT_TIMEOUT_S
+
+
+def _has_no_primary(cluster: Cluster, node_id: str) -> bool:
+    status = cluster.status(node_id)
+    return status is not None and status["primary"] is None
+
+
+def test_no_primary_when_one_is_elected_meanwhile_then_the_held_command_is_answered(
+    trio: Cluster,
+) -> None:
+    """So a client that asks a secondary sees a failover as a pause, not as an error."""
+    old = trio.primary()
+    secondary = trio.others(old)[0]
+    with trio.resp(secondary) as connection:
+        connection.ask("PING")
+        trio.kill(old)
+        trio.eventually(lambda: not _follows(trio, secondary, old), "it has seen the death")
+
+        reply = connection.ask("SET", "held", "1")
+
+    assert reply == "OK" or isinstance(reply, NotPrimaryError), reply
+    if isinstance(reply, NotPrimaryError):
+        assert (reply.host, reply.port) != trio.address(old)
+
+
+def _follows(cluster: Cluster, node_id: str, primary: str) -> bool:
+    status = cluster.status(node_id)
+    return bool(status and status["primary"] and status["primary"]["node_id"] == primary)
+
+
+# ---- Expiry ------------------------------------------------------------------------------------
+
+
+def test_expired_key_when_the_primary_dies_then_stays_deleted_on_all_nodes(
+    trio: Cluster,
+) -> None:
+    """It stays gone through a failover and a restart of all nodes (promise G5), and never goes early."""
+    others = trio.await_in_sync()["keys"]
+    with trio.client() as client:
+        expires_s = time.monotonic() + 2.0
+        client.set("short", "1", ttl_s=2.0)
+        client.set("long", "1", ttl_s=3600.0)
+        trio.kill(trio.primary())
+
+        left_s = client.ttl("short")
+
+        assert left_s is None or left_s <= 2.0
+        if left_s is None:
+            assert time.monotonic() >= expires_s, "expired before its time"
+        trio.eventually(lambda: client.get("short") is None, "it expires")
+        assert time.monotonic() >= expires_s - 0.1
+        trio.heal()
+        trio.eventually(lambda: _key_counts(trio) == {others + 1}, "it is gone everywhere")
+
+        trio.kill(*trio.node_ids)
+        trio.heal()
+
+        assert client.get("short") is None
+        assert _key_counts(trio) == {others + 1}
+        assert 0 < (client.ttl("long") or 0) <= 3600.0
+    trio.await_in_sync()
+
+
+def _key_counts(cluster: Cluster) -> set[int]:
+    """How many keys the nodes hold, with those that have expired and are only hidden."""
+    return {cluster.ask(node_id, "STATUS")["keys"] for node_id in cluster.node_ids}

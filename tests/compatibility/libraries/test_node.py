@@ -1,0 +1,46 @@
+"""Libraries for Node.js, each as its documentation shows it: alone, by Sentinel, and as a cluster."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvstore.settings.address import Address
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+
+HERE = Path(__file__).parent
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.slow,
+    pytest.mark.skipif(not shutil.which("npm"), reason="Node.js with npm is not installed"),
+]
+
+
+@pytest.fixture(scope="module")
+def scripts(tmp_path_factory: pytest.TempPathFactory, node_modules: Path) -> Path:
+    """A directory with the scripts and the libraries that they use."""
+    directory = tmp_path_factory.mktemp("node")
+    for path in HERE.glob("*.mjs"):
+        shutil.copy(path, directory)
+    (directory / "node_modules").symlink_to(node_modules)
+    return directory
+
+
+@pytest.mark.parametrize("script", ["ioredis.mjs", "node_redis.mjs", "bullmq.mjs"])
+def test_library_of_node(script: str, scripts: Path, cluster: Cluster, primary: Address) -> None:
+    """The script says what it expects, and ends with an error if that is not so."""
+    nodes = ",".join(map(str, cluster.manager.addresses))
+
+    done = subprocess.run(
+        ["node", script, str(primary), nodes],
+        cwd=scripts,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+    )
+
+    assert done.returncode == 0, done.stderr

@@ -1,0 +1,51 @@
+"""The expiry of hash fields reaches dump.rdb and the replicas that understand it. Else the log warns."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from kvstore.manager.ports import find_free_ports
+from tests.compatibility.redis_files.make_dumps import running
+from tests.compatibility.redis_files.test_servers import PROGRAMS
+from tests.raft.support.waits import WAIT_TIMEOUT_S
+from tests.support.processes.cluster import SingleNode, eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+_EXPIRY_MS = 4_102_444_800_000
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_field_expiry_is_saved_and_replicated(
+    program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    node = SingleNode(tmp_path, find_free_ports(1)[0])
+    try:
+        node.serves()
+        here: Any = redis.Redis(port=node.address[1], socket_timeout=WAIT_TIMEOUT_S)
+        here.hset("h", mapping={"copied": 1, "streamed": 2, "lasting": 3})
+        here.hpexpireat("h", _EXPIRY_MS, "copied")
+        here.save()
+        assert (node.directory / "dump.rdb").read_bytes().startswith(b"REDIS0010")
+        node.await_output("Redis and Valkey load them without it")
+
+        with running(program, tmp_path) as other:
+            there: Any = redis.Redis(port=other.address.port)
+            there.replicaof(*node.address)
+            eventually(lambda: there.exists("h"), "the replica has a copy")
+            here.pipeline().hpexpireat("h", _EXPIRY_MS + 1, "streamed").set("done", 1).execute()
+            eventually(lambda: there.exists("done"), "the replica follows")
+
+            assert there.hlen("h") == 3
+            if other.has_command("HGETEX"):  # Redis 8 or Valkey 9
+                ends_ms = there.hpexpiretime("h", "copied", "streamed", "lasting")
+                assert ends_ms == [_EXPIRY_MS, _EXPIRY_MS + 1, -1]
+            else:
+                node.await_output("hash fields lose their expiry")
+    finally:
+        node.kill()

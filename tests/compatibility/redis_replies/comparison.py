@@ -1,0 +1,260 @@
+"""Decides which replies count as equal, and shrinks a history whose replies differ.
+
+Answers are compared byte for byte, except for what no two servers have in common, the order of
+keys, fields and members, what was drawn, and the time that has passed, and for the differences that
+``docs/FROM_REDIS.md`` lists.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.commands.dispatch import validate
+from kvstore.commands.registry import COMMANDS
+from kvstore.commands.request_parser import RequestParser
+from kvstore.errors import BadRequestError, KVError
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
+from tests.compatibility.redis_replies.histories import History, Request
+from tests.compatibility.redis_replies.servers import reply_end
+
+_TIMES: Final = {"TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME"}
+# Replies without an order, and how many of their elements belong together.
+_UNORDERED: Final = {
+    **dict.fromkeys(("KEYS", "HKEYS", "HVALS", "SMEMBERS", "SINTER", "SUNION", "SDIFF"), 1),
+    "HGETALL": 2,
+}
+_SCANS: Final = {"SCAN": 1, "SSCAN": 1, "HSCAN": 2, "ZSCAN": 2}
+_DRAWS: Final = {"RANDOMKEY", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER", "SPOP"}
+# Two servers may do something else with the same request, so that their keys differ from then on.
+_DIVERGING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
+# How long an entry has been pending, before how often it was delivered; and labels before other figures
+# that depend on the time or on the way in which a stream is kept.
+_FIGURES: Final = re.compile(
+    rb":\d+(?=\r\n:\d+\r\n)|(?<=\nidle\r\n):\d+|(?<=\nseen-time\r\n):\d+"
+    rb"|(?<=\nradix-tree-keys\r\n):\d+|(?<=\nradix-tree-nodes\r\n):\d+"
+    rb"|(?:(?<=\nentries-read\r\n)|(?<=\nlag\r\n))(?::-?\d+|\$-1|_)"  # newer.py compares these
+)
+# They have another null after a wait than in a transaction.
+_MOVES: Final = {"BLMOVE", "BRPOPLPUSH"}
+_NULLS: Final = {b"*-1\r\n", b"_\r\n"}
+_ERROR: Final = b"-"
+_STATE_ERRORS: Final = (
+    *(b"-WRONGTYPE", b"-BUSYKEY", b"-NOGROUP", b"-ERR no such key"),
+    b"-ERR The specified keys must contain string values",
+    b"-ERR DB index is out of range",  # how many there are is part of the state
+    b"-ERR could not decode requested zset member",
+    b"-ERR The XGROUP subcommand requires the key to exist",
+)
+_NOTHING: Final = {b":0\r\n", b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"*0\r\n", b"~0\r\n"}  # no such key
+_QUEUED: Final = b"+QUEUED\r\n"
+_UNPRINTABLE: Final = re.compile(rb"[^ -~]|\\x")
+_REPEATED_BYTES: Final = 128  # of a request, in an error
+
+
+class Difference(NamedTuple):
+    """A history up to the first request that got two answers."""
+
+    history: History
+    ours: bytes
+    theirs: bytes
+
+    def __str__(self) -> str:
+        title, protocols, requests = self.history
+        return "\n".join(
+            [
+                f"{title} (RESP{protocols[0]}, RESP{protocols[1]})",
+                *(f"    {request}" for request in requests),
+                f"  ours   {self.ours!r}",
+                f"  Redis' {self.theirs!r}",
+            ]
+        )
+
+
+def first_difference(
+    history: History, ours: Sequence[bytes], theirs: Sequence[bytes]
+) -> Difference | None:
+    """The first request with two answers. What comes later may only follow from it."""
+    queues: defaultdict[int, list[Request]] = defaultdict(list)
+    has_counted = False
+    for at, (request, our, their) in enumerate(zip(history.requests, ours, theirs, strict=True)):
+        queue = queues[request.client]
+        if our != their:
+            if request.name == "EXEC" and any(each.name in _DIVERGING for each in queue):
+                return None  # what follows such a command may show what it did
+            if has_counted and (request.name == "EXEC" or _reads_bytes(request.name)):
+                return None  # Redis' PFCOUNT keeps its result in the value
+            if not _agree(request, our, their, queue):
+                return Difference(history._replace(requests=history.requests[: at + 1]), our, their)
+            if _failed(our) != _failed(their) or request.name in _DIVERGING:
+                return None  # from here on the keys may differ
+        has_counted |= request.name == "PFCOUNT"
+        if their == _QUEUED:
+            queue.append(request)
+        elif request.name in {"EXEC", "DISCARD", "RESET", "QUIT", ""}:
+            queue.clear()
+    return None
+
+
+def _reads_bytes(name: str) -> bool:
+    return name == "DUMP" or (name in COMMANDS and COMMANDS[name].group in {"string", "bitmap"})
+
+
+def _failed(reply: bytes) -> bool:
+    return reply[:1] == _ERROR or reply in _NULLS
+
+
+def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Request] = ()) -> bool:
+    """Whether these replies to a request may stand beside each other."""
+    if ours == theirs or any(
+        is_meant(request, ours, theirs) for is_meant in INTENDED_DIFFERENCES.values()
+    ):
+        return True
+    name = request.name
+    if name in _MOVES and {ours, theirs} <= {*_NULLS, b"$-1\r\n"}:
+        return True
+    if _failed(ours) or _failed(theirs) or ours[:1] != theirs[:1]:
+        return False
+    if name == "EXEC" and queued:
+        replies = zip(queued, _elements(ours), _elements(theirs), strict=True)
+        return all(_agree(*each) for each in replies)
+    if name in _UNORDERED:
+        return _sorted(ours, _UNORDERED[name]) == _sorted(theirs, _UNORDERED[name])
+    if name in _SCANS:
+        (our_cursor, our_part), (their_cursor, their_part) = map(_elements, (ours, theirs))
+        is_whole = our_cursor == their_cursor == b"$1\r\n0\r\n"
+        size = _SCANS[name]
+        return not is_whole or _sorted(our_part, size) == _sorted(
+            _unsigned_zeros(request, their_part), size
+        )
+    if name in _TIMES and min(len(ours), len(theirs)) > len(b":-2\r\n"):
+        return _is_in_ms(ours) == _is_in_ms(theirs)
+    if name in {"XPENDING", "XINFO"}:
+        return _FIGURES.sub(b"", ours) == _FIGURES.sub(b"", theirs)
+    if name in _DRAWS:
+        return ours[:1] == b"$" or len(_elements(ours)) == len(_elements(theirs))
+    return name == "XADD" and ours.count(b"-") == theirs.count(b"-")
+
+
+def _sorted(reply: bytes, size: int) -> list[list[bytes]]:
+    """The elements in groups of this size, in an order of their own."""
+    elements = _elements(reply)
+    return sorted(elements[at : at + size] for at in range(0, len(elements), size))
+
+
+def _is_in_ms(time: bytes) -> bool:
+    return len(time) > len(b":99999999999\r\n")
+
+
+# ---- Intended differences -----------------------------------------------------------------------
+
+
+def _is_repeated(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Whether these errors are the same up to what they repeat of the request.
+
+    Redis leaves out what follows a zero byte there.
+    """
+    wrong = _UNPRINTABLE.search(ours.removesuffix(b"\r\n"))
+    end = min(wrong.start() if wrong else len(ours), _REPEATED_BYTES)
+    return ours[:1] == _ERROR and ours[:end] == theirs[:end]
+
+
+def _is_rounded(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Whether these sums are the same up to the digits that Redis' floats have."""
+    if "INCRBYFLOAT" not in request.name or _failed(ours) or _failed(theirs):
+        return False
+    our_sum, their_sum = (float(reply.splitlines()[1]) for reply in (ours, theirs))
+    return math.isclose(our_sum, their_sum, rel_tol=1e-15)
+
+
+def _is_earlier(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Whether ours reported a bad request, where Redis first checked what the key holds.
+
+    Redis' GEORADIUSBYMEMBER also chooses the error to report by the key's content.
+    """
+    is_about_state = theirs in _NOTHING or theirs.startswith(_STATE_ERRORS)
+    is_chosen = theirs[:1] == _ERROR and request.name.startswith("GEORADIUSBYMEMBER")
+    if ours[:1] != _ERROR or not (is_about_state or is_chosen):
+        return False
+    parser = RequestParser(KEY_BYTES_MAX)
+    parser.feed(request.data)
+    argv = parser.take()[-1]
+    assert not isinstance(argv, KVError)
+    try:
+        validate(argv)
+    except BadRequestError:
+        return True
+    return False
+
+
+def _is_careful_restore(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Redis takes a time to live that lasts longer than it can count, and deletes the key."""
+    return request.name == "RESTORE" and b"invalid expire time" in ours
+
+
+def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Whether these command specs are the same but for Redis' last three fields."""
+    if request.name != "COMMAND" or not ours[:1] == theirs[:1] == b"*":
+        return False
+    our_rows, their_rows = (
+        [_elements(row)[:7] for row in _elements(reply)] for reply in (ours, theirs)
+    )
+    return our_rows == their_rows
+
+
+def _unsigned_zeros(request: Request, reply: bytes) -> bytes:
+    """The scores in a reply, each zero without its sign."""
+    if not request.name.startswith(("Z", "BZ")):
+        return reply
+    return reply.replace(b"$2\r\n-0\r\n", b"$1\r\n0\r\n").replace(b",-0\r\n", b",0\r\n")
+
+
+def _is_zero(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Whether these scores are the same, but for a zero that has a sign."""
+    return ours == _unsigned_zeros(request, theirs)
+
+
+# By their names in docs/FROM_REDIS.md.
+INTENDED_DIFFERENCES: Final[Mapping[str, Callable[[Request, bytes, bytes], bool]]] = {
+    "Error messages": _is_repeated,
+    "Decimal numbers": _is_rounded,
+    "Negative zero": _is_zero,
+    "Requests with two mistakes": _is_earlier,
+    "DUMP and RESTORE": _is_careful_restore,
+    "COMMAND INFO": _is_short_table,
+    "Limits": lambda _, ours, theirs: ours[:1] == _ERROR and ours.endswith(b"at most\r\n"),
+}
+
+
+# ---- Replies -----------------------------------------------------------------------------------
+
+
+def _elements(reply: bytes) -> list[bytes]:
+    found = []
+    at = reply.index(b"\r\n") + 2
+    while at < len(reply):
+        end = reply_end(reply, at)
+        found.append(reply[at:end])
+        at = end
+    return found
+
+
+# ---- Shorter histories -------------------------------------------------------------------------
+
+
+def shrink(difference: Difference, compare: Callable[[History], Difference | None]) -> Difference:
+    """Leave out requests for as long as any two answers differ."""
+    size = len(difference.history.requests) // 2
+    while size:
+        history = difference.history
+        for start in range(0, len(history.requests), size):
+            rest = [*history.requests[:start], *history.requests[start + size :]]
+            if rest and (smaller := compare(history._replace(requests=rest))):
+                difference = smaller
+                break
+        else:
+            size //= 2
+    return difference

@@ -1,0 +1,174 @@
+"""A real Redis holds the same data as the store, given a snapshot and then the ``CommandRewriter``."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.commands.dispatch import validate
+from kvstore.data.dump import decode_dump
+from kvstore.data.rdb.serialization import (
+    RdbValue,
+    StreamValue,
+    canonical_form,
+    strip_field_expiries,
+)
+from kvstore.data.rdb_value_conversion import export_value
+from kvstore.errors import KVError
+from kvstore.persistence import rdb_writer
+from kvstore.protocol.replies import Argv
+from kvstore.protocol.resp import encode_request
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
+from kvstore.state.internal_entries import purge_request
+from kvstore.state.store import KeyValueStore
+from kvstore.state.transactions import encode_exec
+from kvstore.version import PROGRAM
+from tests.compatibility.redis_replies import newer
+from tests.compatibility.redis_replies.histories import random_writes
+from tests.compatibility.redis_replies.servers import Connection, redis_server
+from tests.support.effects import RecordedEffects
+from tests.support.states import flush, open_db, snapshot, write
+
+pytestmark = pytest.mark.skipif(
+    not shutil.which("redis-server"), reason="redis-server is not installed"
+)
+
+# Shortly before the times that ``Writer`` names. It is so late that Redis lets no key expire by itself,
+# like a replica.
+NOW: Final = 4_102_444_800_000 - 60_000
+
+
+def _without_times(content: RdbValue) -> RdbValue:
+    """Drop the consumers' times, which Redis takes from its own clock."""
+    if not isinstance(content, StreamValue):
+        return canonical_form(content)
+    groups = [
+        group._replace(
+            consumers=dict.fromkeys(sorted(group.consumers), 0),
+            pending=[each._replace(delivered_ms=0) for each in group.pending],
+        )
+        for group in content.groups
+    ]
+    return content._replace(groups=groups)
+
+
+def _execute(redis: Connection, commands: Sequence[Argv]) -> None:
+    """Raises AssertionError if Redis refuses one."""
+    replies = redis.ask(b"".join(map(encode_request, commands)), len(commands))
+    refused = [(c, r) for c, r in zip(commands, replies, strict=True) if r[:1] == b"-"]
+    assert not refused
+
+
+def _compare(store: KeyValueStore, redis: Connection, slack_ms: int) -> None:
+    for keys in map(store.databases.__getitem__, range(3)):
+        _execute(redis, [[b"SELECT", b"%d" % keys.number]])
+        for key in keys:
+            dump, expiry = redis.ask(
+                encode_request([b"DUMP", key]) + encode_request([b"PEXPIRETIME", key]), 2
+            )
+            assert dump != b"$-1\r\n", key
+            theirs = decode_dump(dump[dump.index(b"\r\n") + 2 : -2])
+            ours = strip_field_expiries(export_value(keys, keys.peek(key)))
+            assert _without_times(theirs) == _without_times(ours), key
+            deadline_ms = keys.expiry_ms(key)
+            unix_ms = -1 if deadline_ms is None else deadline_ms + keys.context.clock_offset_ms
+            assert abs(int(expiry[1:]) - unix_ms) <= slack_ms, key
+        assert redis.ask(encode_request([b"DBSIZE"])) == [b":%d\r\n" % len(keys)]
+
+
+class _History:
+    """A store to which random things happen."""
+
+    def __init__(self, seed: int) -> None:
+        self.store = new_store()
+        # A time to live moves in Unix time when the members' clocks are set. Replicas keep theirs.
+        self.shift_ms = 3000 * (seed % 2)
+        self._rng = random.Random(seed)
+        self._requests = random_writes(self._rng, seed)
+        self._now_ms = NOW
+
+    def advance(self, entries: int) -> None:
+        """Apply so many entries, and then delete what has expired."""
+        rng = self._rng
+        for _ in range(entries):
+            self._now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
+            writes = [next(self._requests) for _ in range(rng.choice((1, 1, 1, 3)))]
+            if rng.random() < 0.2:
+                writes = [(NO_ENVELOPE, encode_exec(writes))]
+            if self.shift_ms and rng.random() < 0.01:
+                offset_ms = rng.randrange(-self.shift_ms, self.shift_ms)
+                writes = [(NO_ENVELOPE, [b"CLOCK", b"%d" % offset_ms])]
+            self._apply(writes)
+        for envelope in IN_DATABASE[:2]:
+            while due := self.store.expired_keys(self._now_ms, 10, envelope.database):
+                self._apply([(envelope, purge_request(due))])
+
+    def _apply(self, writes: Sequence[Write]) -> None:
+        index = self.store.applied_index + 1
+        self.store.apply(index, encode_batch(self._now_ms, writes, PROGRAM.level))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4)),
+        *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(4, 14)),
+    ],
+)
+def test_redis_that_gets_a_snapshot_and_then_the_effects_holds_the_same(
+    tmp_path: Path, seed: int
+) -> None:
+    history = _History(seed)
+    store, slack_ms = history.store, 2 * history.shift_ms
+    history.advance(200)
+    with open_db(tmp_path) as db:
+        flush(store, db)
+        (tmp_path / "state").write_bytes(snapshot(db))
+    with (tmp_path / "dump.rdb").open("wb") as file:
+        rdb_writer.write_rdb(tmp_path / "state", file)
+    effects = RecordedEffects(store)
+
+    with redis_server(tmp_path) as address, Connection(address, 2) as redis:
+        _compare(store, redis, 0)
+        selected = b"0"
+        for _ in range(60):
+            history.advance(20)
+            _execute(redis, [[b"SELECT", selected], *(commands := effects.take())])
+            selected = next((c[1] for c in reversed(commands) if c[0] == b"SELECT"), selected)
+            _compare(store, redis, slack_ms)
+
+
+@pytest.mark.slow
+def test_redis_7_that_gets_the_effects_of_newer_commands_holds_the_same(tmp_path: Path) -> None:
+    with redis_server(tmp_path) as address, Connection(address, 2) as redis:
+        for seed in range(1, 16):
+            store = new_store()
+            effects = RecordedEffects(store)
+            _execute(redis, [[b"FLUSHALL"], [b"SELECT", b"0"]])
+            for argv in newer.requests(seed):
+                with suppress(KVError):
+                    if "write" in validate(argv).flags:
+                        write(store, *argv)
+            _execute(redis, effects.take())
+            (dump,) = redis.ask(encode_request([b"DUMP", b"s"]))
+
+            theirs = decode_dump(dump[dump.index(b"\r\n") + 2 : -2])
+            ours = export_value(store.keys, store.keys.peek(b"s"))
+            assert _entries_and_pending(theirs) == _entries_and_pending(ours), seed
+
+
+def _entries_and_pending(stream: RdbValue) -> object:
+    """The entries of a stream, and which of them are pending for whom, after how many deliveries."""
+    assert isinstance(stream, StreamValue)
+    entries = dict(stream.entries)
+    return entries, [
+        [(each.id, each.consumer, each.deliveries) for each in group.pending if each.id in entries]
+        for group in stream.groups
+    ]

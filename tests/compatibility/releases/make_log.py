@@ -1,0 +1,382 @@
+"""Records a log with an earlier program, and the hashes of the state that it gives.
+
+    git worktree add ../earlier COMMIT
+    python tests/compatibility/releases/make_log.py ../earlier COMMIT
+
+Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
+same ones, down to which elements of a collection share a block.
+
+This script imports the modules of 0.10.0 and later. For 0.9.0, use its version in commit 83ae68c7, for 0.8.0
+that in 87558be4, for 0.7.0 that in b0c9e748, and for older releases that in 0b26ef2a.
+"""
+
+from __future__ import annotations
+
+import itertools
+import lzma
+import random
+import re
+import struct
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+# An entry: its length, and the hash after it or 0. The hash is there for one entry in so many, and for
+# each of ``proposer``.
+RECORD: Final = struct.Struct(">IQ")
+HASHED: Final = 50
+# The prefix of a user's system key. The releases define it in different modules.
+USER: Final = b"user "
+
+_ENTRIES: Final = 2000  # of random commands
+_BEGIN_MS: Final = 1_700_000_000_000
+Args = Sequence[bytes]
+# Applies an entry of these commands, and returns their replies: see ``proposer``.
+Propose = Callable[..., list[Any]]
+
+# Each asks for memory while it is applied. RESTORE gets the dump of the key that it names last.
+GUARDED: Final = (
+    *("SETRANGE d 1024 x", "SETRANGE d 1025 x", "SETRANGE bits 90000 x", "SETBIT d 800000 1"),
+    *("BITFIELD d GET u8 0 SET u8 80000 1", "BITOP NOT d bits", "BITOP XOR d bits missing"),
+    *(f"COPY {key} d" for key in ("bits", "set", "list", "hash", "zset", "stream")),
+    *(f"RESTORE d 0 {key}" for key in ("bits", "set", "list", "hash", "zset", "stream")),
+    *("COPY set hll2 REPLACE", "COPY list d DB 1", "PFMERGE d hll"),
+    *("SUNIONSTORE d set few", "SINTERSTORE d set set", "SDIFFSTORE d set few"),
+    *("ZUNIONSTORE d 2 zset set", "ZINTERSTORE d 2 zset set", "ZDIFFSTORE d 2 zset few"),
+    *("ZRANGESTORE d zset 0 -1", "GEOSEARCHSTORE d zset FROMLONLAT 0 0 BYRADIUS 900 km"),
+    *("GEORADIUS zset 0 0 900 km STOREDIST d", "SORT list ALPHA STORE d"),
+    "SORT few BY nosort GET bit* STORE d",
+)
+# Each has a result that needs bulk loading.
+BULK_LOADED: Final = (
+    *("SUNIONSTORE d many few", "SINTERSTORE d many many", "SDIFFSTORE d many few"),
+    *("ZUNIONSTORE d 2 ranks many", "ZINTERSTORE d 2 ranks many", "ZDIFFSTORE d 2 ranks few"),
+    *("ZRANGESTORE d ranks 0 -1", "SORT many ALPHA STORE d", "RESTORE d 0 ranks"),
+)
+
+
+def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
+    """The entries of a recorded log, each with the hash after it, or 0."""
+    data, at = lzma.decompress(path.read_bytes()), 0
+    while at < len(data):
+        length, state_hash = RECORD.unpack_from(data, at)
+        at += RECORD.size + length
+        yield data[at - length : at], state_hash
+
+
+def growing(rng: random.Random) -> Iterator[Args]:
+    """Writes to values in blocks: by one element, by many, in order and out of it, and back."""
+
+    def some(count: int, make: Callable[[int], Args]) -> list[bytes]:
+        return [arg for _ in range(count) for arg in make(rng.randrange(3000))]
+
+    common = b"name that all have in common " * 9
+    for round_number in range(60):
+        count = rng.choice((1, 2, 5, 30, 300))
+        yield b"HSET", b"H", *some(count, lambda n: (b"field %d" % n, b"v" * (n % 50)))
+        yield b"SADD", b"S", *some(count, lambda n: (common + b"%d" % n,))
+        yield b"ZADD", b"Z", *some(count, lambda n: (b"%d" % (n % 700), b"member \xfe%d" % n))
+        yield rng.choice((b"RPUSH", b"LPUSH")), b"L", *some(count, lambda n: (b"%d" % n * 9,))
+        yield b"LINSERT", b"L", b"BEFORE", b"%d" % rng.randrange(3000) * 9, b"inserted" * 30
+        yield b"LSET", b"L", b"%d" % rng.randrange(30), b"changed" * rng.randrange(300)
+        yield b"XADD", b"X", b"*", b"name", b"%d" % round_number, b"text", b"t" * (count * 7)
+        yield b"SETRANGE", b"long", b"%d" % rng.randrange(200_000), b"piece" * count
+        yield b"HDEL", b"H", *some(count // 2 or 1, lambda n: (b"field %d" % n,))
+        yield b"SREM", b"S", *some(count // 2 or 1, lambda n: (common + b"%d" % n,))
+        yield b"ZREMRANGEBYSCORE", b"Z", b"%d" % (count * 2), b"%d" % (count * 2 + 40)
+        yield b"LREM", b"L", b"0", b"%d" % rng.randrange(3000) * 9
+        if round_number % 12 == 11:
+            yield b"SPOP", b"S", b"%d" % (count * 2)
+            yield b"LTRIM", b"L", b"%d" % count, b"-%d" % count
+            yield b"XTRIM", b"X", b"MAXLEN", b"~", b"100"
+            yield b"COPY", b"H", b"H2", b"REPLACE"
+            yield b"SUNIONSTORE", b"S", b"S", b"S2"
+    yield b"RPUSH", b"L2", b"pivot" * 200, b"end" * 400
+    for number in range(300):  # that all come to the same place
+        yield b"LINSERT", b"L2", b"BEFORE", b"pivot" * 200, b"%d," % number * 300
+    for number in range(40):
+        yield b"XADD", b"X2", b"*", b"name %d" % (number % 20), b"1"
+        yield b"XADD", b"X3", b"*", b"long name " * number, b"1"
+        yield b"APPEND", b"longer", b"x" * 4000
+        yield b"SADD", b"S3", *some(4, lambda n: (common * 12 + b"%d" % n,))
+
+
+def fill(propose: Propose) -> None:
+    """Write the keys that ``GUARDED`` and ``BULK_LOADED`` read."""
+    names = [b"%d" % number for number in range(4000)]
+    points = ((b"0.%d" % (n % 7), b"0.%d" % (n % 9), name) for n, name in enumerate(names))
+    propose(
+        [b"SADD", b"set", *names],
+        [b"SADD", b"few", b"s", b"t"],
+        [b"RPUSH", b"list", *names],
+        [b"HSET", b"hash", *(name for name in names for _ in range(2))],
+        [b"GEOADD", b"zset", *(arg for point in points for arg in point)],
+        *([b"XADD", b"stream", b"*", b"text", name * 200] for name in names[:20]),
+        [b"SET", b"bits", b"bits" * 5000],
+        [b"SET", b"bitt", b"t" * 1_100_000],
+        [b"PFADD", b"hll", *names],
+        [b"PFADD", b"hll2", *names],
+    )
+    many = [b"%d" % number for number in range(7500)]
+    propose([b"SADD", b"many", *many], [b"ZADD", b"ranks", *(n for n in many for _ in range(2))])
+
+
+def record_exact_limits(store: Any, propose: Propose) -> None:
+    """Each guarded command with a byte less than each of its checks asks for, and with just enough."""
+    for line in (*GUARDED, *BULK_LOADED):
+        argv = line.encode().split()
+        if argv[0] == b"RESTORE":
+            (argv[-1],) = propose([b"DUMP", argv[-1]], in_exec=True)[0]
+        used_bytes = store.keys.data_bytes
+        (reply,) = propose(argv, memory_limit=used_bytes)
+        while needs := re.search(r"it needs about (\d+)", str(reply)):
+            propose(argv, memory_limit=used_bytes + int(needs[1]) - 1)
+            (reply,) = propose(argv, memory_limit=used_bytes + int(needs[1]))
+        assert not isinstance(reply, Exception), (line, reply)
+        propose([b"DEL", b"d"])
+    # Small temporary copies are never refused: the set shrinks until its copies count as small.
+    propose([b"SET", b"d", b"to be deleted"])
+    for number in range(3999, 0, -10):
+        propose([b"SREM", b"set", *(b"%d" % (number - each) for each in range(10))])
+        if propose(b"SDIFFSTORE d set set".split(), memory_limit=1) == [0]:
+            break
+
+
+def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
+    """OOM beside other commands of an entry or a transaction, in a session and in a batch session."""
+    from kvstore.state.entry_payload import NO_ENVELOPE, BatchTag, Envelope
+    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
+    from kvstore.state.transactions import encode_exec
+
+    (session,) = propose([b"SESSION", b"OPEN", b"1"])
+    serials = itertools.count(1)
+    for line in (
+        *("COPY list d", "SETRANGE d 50000 x", "ZUNIONSTORE d 2 zset today", "BITOP NOT d bits"),
+        *("SUNIONSTORE d set few", "SORT list LIMIT 0 500 STORE d"),
+    ):
+        guarded = line.encode().split()
+        commands = [b"ZADD", b"today", b"1", b"a"], guarded, [b"DEL", b"today"], [b"INCR", b"n"]
+        writes = [(NO_ENVELOPE, argv) for argv in commands]
+        transaction = encode_exec(writes)
+        limit = store.keys.data_bytes + 2000
+        propose(*commands, memory_limit=limit)
+        propose(transaction, memory_limit=limit)
+        propose(encode_exec([(NO_ENVELOPE, transaction), *writes]), memory_limit=limit)
+        propose([b"JOB", b"name", b"text"])
+        propose(encode_script_result(b"name", [b":1"], writes), memory_limit=limit)
+        reply = encode_script_reply(b"name", [b":1"], b"", has_written=True)
+        for room in (0, 1 << 30):
+            propose(encode_exec([*writes, (NO_ENVELOPE, reply)]), memory_limit=limit + room)
+        propose([b"DEL", b"d"])
+        for argv in (guarded, transaction):
+            serial = next(serials)
+            tag = BatchTag(99, store.last_stamp_ms * 10**6 + serial, 0, 0, 0)
+            in_session = Envelope(session_tag=(session, serial, serial))
+            for envelope in (in_session, Envelope(batch_tag=tag)):
+                propose(argv, envelope=envelope, memory_limit=limit)
+                propose(argv, envelope=envelope, memory_limit=1 << 30)  # a retry, now with room
+        # The earlier commands of a transaction free the memory that it needs, or take it.
+        propose([b"COPY", b"bitt", b"large"])
+        freeing = [b"DEL", b"large"], guarded, [b"DEL", b"d"]
+        propose(*freeing, in_exec=True, memory_limit=store.keys.data_bytes)
+        taking = [b"COPY", b"bitt", b"large"], guarded, [b"DEL", b"large", b"d"]
+        limit = store.keys.data_bytes + store.keys.memory_usage(b"bitt")
+        propose(*taking, in_exec=True, memory_limit=limit)
+        propose([b"DEL", b"large", b"d"])  # the transactions may have been refused
+
+
+def record_stale_admissions(store: Any, propose: Propose) -> None:
+    """Writes that were admitted before a user changed, or that meet a CLIENT PAUSE."""
+    from kvstore.state.entry_payload import BatchTag, Envelope
+    from kvstore.state.pause import PAUSE_KEY, Pause
+
+    (session,) = propose([b"SESSION", b"OPEN", b"2"])
+    serials = itertools.count(1)
+
+    def set_system(name: bytes, text: bytes) -> None:
+        propose([b"SYSTEM", name, b"%d" % store.system_version(name), text])
+
+    def write(revision: int) -> None:
+        serial, increment = next(serials), [b"INCR", b"n"]
+        tag = BatchTag(98, store.last_stamp_ms * 10**6 + serial, 0, 0, 0)
+        propose(increment, acl_revision=revision)
+        propose(increment, increment, in_exec=True, acl_revision=revision, memory_limit=1 << 30)
+        propose([b"SET", b"fast", b"%d" % serial], as_sent=True, acl_revision=revision)
+        for user in (b"bob", b"default"):  # only a change of the entry's own user refuses it
+            propose(increment, acl_revision=revision, user=user)
+            propose([b"SET", b"fast", user], as_sent=True, acl_revision=revision, user=user)
+        for envelope in Envelope(session_tag=(session, serial, serial)), Envelope(batch_tag=tag):
+            propose(increment, envelope=envelope, acl_revision=revision)
+
+    # The user is created, set to the rules that it has, changed, and deleted twice.
+    for rules in (b"on nopass ~* +@all", b"on nopass ~* +@all", b"on nopass ~a +get", b"", b""):
+        before = store.acl_revision
+        set_system(USER + b"bob", rules)
+        write(before)
+        write(store.acl_revision)
+    for only_writes in (True, False):  # each pause ends between two writes
+        set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 8, only_writes).encode())
+        for _ in range(3):
+            write(store.acl_revision)
+    set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 60_000, origin="an operator").encode())
+    write(store.acl_revision)
+    propose([b"INCR", b"n"])  # a server's own write has no ACL revision
+    set_system(PAUSE_KEY, b"")
+    write(store.acl_revision)
+
+
+def record_upgrade(store: Any, propose: Propose) -> None:
+    """A cluster of level 10, in which a command has changed ``default``, rises to the program's level."""
+    from kvstore.state.system_keys import FILE_USER, PEER_AUTH_REQUIRED
+    from kvstore.version import PROGRAM
+
+    def set_system(name: bytes, text: bytes) -> None:
+        propose([b"SYSTEM", name, b"%d" % store.system_version(name), text])
+
+    set_system(USER + b"default", b"on nopass ~* +@all")
+    set_system(PEER_AUTH_REQUIRED, b"yes")
+    set_system(USER + b"default", b"on #%b ~* +@all" % (b"5e" * 32))
+    propose([b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode()])
+    for rules in (b"on nopass +once|fence +once|script +once|scripts", b""):
+        set_system(USER + b"library", rules)
+        set_system(FILE_USER + b"library", rules)
+
+
+def record_replies(store: Any, propose: Propose) -> None:
+    """The outcome of a script that has published, and reads in a batch, one too large to be kept."""
+    from kvstore.protocol.batch_tag import PRECEDES_WRITE
+    from kvstore.scripts.forward_encoding import HAS_PUBLISHED
+    from kvstore.state.entry_payload import BatchTag, Envelope
+    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
+
+    replies = [b":1", HAS_PUBLISHED]
+    propose([b"INCR", b"n"], encode_script_reply(b"name", replies, b"", has_written=True))
+    propose([b"JOB", b"name", b"text"])
+    propose(encode_script_result(b"name", replies))
+    batch = store.last_stamp_ms * 10**6
+    propose([b"SET", b"brief", b"1", b"PX", b"1"])
+    for position, line in enumerate((b"GET n", b"MGET bitt brief", b"INCR n")):
+        tag = BatchTag(97, batch, 0, position, PRECEDES_WRITE if position < 2 else 0)
+        propose(line.split(), envelope=Envelope(batch_tag=tag))
+
+
+def record_refusals(store: Any, propose: Propose) -> None:
+    """Entries that are refused when they are applied."""
+    fill(propose)
+    record_refusals_among_other_writes(store, propose)
+    record_exact_limits(store, propose)
+    propose([b"DEL", b"many", b"ranks"])
+    record_stale_admissions(store, propose)
+
+
+def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
+    """Each of its entries is a millisecond later than the last, and is recorded with its hash."""
+    from kvstore.protocol.fast_path import parse_fast_path_sets
+    from kvstore.protocol.resp import encode_request
+    from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
+    from kvstore.state.transactions import encode_exec
+    from kvstore.version import PROGRAM
+
+    def propose(
+        *commands: Args,
+        envelope: Any = NO_ENVELOPE,
+        in_exec: bool = False,
+        as_sent: bool = False,
+        **header: Any,
+    ) -> list[Any]:
+        now_ms, writes = store.last_stamp_ms + 1, [(envelope, argv) for argv in commands]
+        if in_exec:
+            writes = [(NO_ENVELOPE, encode_exec(writes))]
+        if as_sent:
+            data = b"".join(map(encode_request, commands))
+            sets = parse_fast_path_sets(data, data.split(b"\r\n"))
+            payload = encode_set_commands(now_ms, sets, **header)
+        else:
+            payload = encode_batch(now_ms, writes, PROGRAM.level, **header)
+        return [reply for reply, _ in apply(payload, is_hashed=True)]
+
+    return propose
+
+
+def random_writes(rng: random.Random) -> Iterator[Args]:
+    """Valid writes of all commands, without end."""
+    from kvstore.commands.dispatch import validate
+    from kvstore.errors import KVError
+
+    try:
+        from tests.compatibility.redis_replies.histories import HistoryGenerator
+    except ModuleNotFoundError:
+        from tests.differential.histories import HistoryGenerator  # its name until 0.12.0
+
+    writer = HistoryGenerator(1, for_redis=False)
+    while True:
+        argv = writer.mutate(writer.random_args())
+        with suppress(KVError):
+            row = validate(argv)
+            if "write" in row.flags and (row.name[:5] != "FLUSH" or rng.random() < 0.05):
+                yield argv
+
+
+def main(program: str, commit: str) -> None:
+    """Record the log. All modules of the project that this file imports are that program's own."""
+    sys.path.insert(0, program)
+    from kvstore.state.entry_payload import (
+        IN_DATABASE,
+        NO_ENVELOPE,
+        BatchTag,
+        Envelope,
+        encode_batch,
+    )
+    from kvstore.state.store import KeyValueStore
+    from kvstore.state.transactions import encode_exec
+    from kvstore.version import PROGRAM
+
+    rng = random.Random(commit)
+    store, now_ms, lines = KeyValueStore(), _BEGIN_MS, bytearray()
+
+    def apply(payload: bytes, *, is_hashed: bool = False) -> list[Any]:
+        index = store.applied_index + 1
+        results = store.apply(index, payload)
+        state_hash = store.state_hash if is_hashed or index % HASHED == 0 else 0
+        lines.extend(RECORD.pack(len(payload), state_hash) + payload)
+        return results
+
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"LEVEL", b"10", b"0.9.0"])], 1))
+    propose = proposer(store, apply)
+    record_upgrade(store, propose)
+    record_refusals(store, propose)
+    record_replies(store, propose)
+    now_ms = store.last_stamp_ms
+    for argv in growing(rng):
+        now_ms += rng.randrange(50)
+        apply(encode_batch(now_ms, [(NO_ENVELOPE, [*argv])], PROGRAM.level))
+    draw = [(NO_ENVELOPE, [b"SPOP", b"S"]), (NO_ENVELOPE, [b"SADD", b"S", b"back"])]
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
+    requests = random_writes(rng)
+    for number in range(100):  # batch sessions, some of them fenced, among changes of a user
+        now_ms += rng.randrange(50)
+        session, batch, name = 1 + number % 7, now_ms * 10**6 + number, USER + b"ada"
+        rules = b"on nopass ~%d +@all" % number if number % 5 else b""
+        change = [b"SYSTEM", name, b"%d" % store.system_version(name), rules]
+        fence = [b"FENCE", b"%d" % session, b"%d" % batch, b"1"]
+        writes = [(NO_ENVELOPE, change if number % 3 else fence)]
+        apply(encode_batch(now_ms, writes, PROGRAM.level))
+        tags = [BatchTag(session, batch, 0, position, 0) for position in range(3)]
+        writes = [(Envelope(batch_tag=tag), next(requests)) for tag in tags]
+        apply(encode_batch(now_ms, writes, PROGRAM.level))
+    for _ in range(_ENTRIES):
+        now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
+        count = rng.choice((1, 1, 1, 3))
+        writes = [(IN_DATABASE[rng.choice((0, 0, 0, 1))], next(requests)) for _ in range(count)]
+        if rng.random() < 0.2:
+            writes = [(NO_ENVELOPE, encode_exec(writes))]
+        apply(encode_batch(now_ms, writes, PROGRAM.level))
+    while store.applied_index % HASHED:
+        apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"SET", b"end", b"1"])], PROGRAM.level))
+    Path(__file__).with_name(f"{commit}.log.xz").write_bytes(lzma.compress(bytes(lines), preset=9))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

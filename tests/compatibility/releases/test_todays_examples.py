@@ -1,0 +1,228 @@
+"""The shell commands of today's manual run as written, in the order of their page.
+
+So do those of a release from 0.7.0 on, on each page that has lost or changed one since.
+Every shell block runs, unless ``NOT_RUN`` has a reason. ``BEFORE`` does what the text around a block
+takes for granted. Python, TOML and transcripts join their groups in ``test_examples.py``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+
+import pytest
+
+from tests.compatibility.releases.examples import (
+    NOT_RUN_TODAY,
+    RUN_BY_PAGE,
+    Example,
+    all_examples,
+    matches,
+    todays_examples,
+)
+from tests.compatibility.releases.terminal import HOSTS, SECRETS, Terminal
+from tests.raft.support.released import sampled
+from tests.support.program import ROOT
+
+pytestmark = [pytest.mark.proof]
+
+JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
+SERVER: Final = f"kv-store-server --host 0.0.0.0 --bootstrap-expect 3 --join {JOIN}"
+MACHINES: Final = f"{SERVER}\nkv-cluster status --wait --endpoints {JOIN}"
+FOURTH: Final = f"{SERVER.replace('0.0.0.0', '10.0.0.4')},10.0.0.4:6379"
+ACCESS: Final = (
+    "--cluster-secret-file /etc/kv-store/cluster-secret --password-file /etc/kv-store/password"
+)
+
+# Each machine's /etc/kv-store is a directory named after it.
+SSH: Final = (
+    'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
+)
+NEXT_SECOND: Final = 'now=$(date +%s); until [ "$(date +%s)" != $now ]; do sleep 0.05; done'
+
+
+def types(terminal: Terminal, text: str) -> str:
+    """The output of a block. Servers start on their machines, and exported variables stay."""
+    output = ""
+    for part in re.split(r"(?m)^(kv-store-server (?:.*\\\n)*.*)\n?", text):
+        if part.startswith("kv-store-server"):
+            start_server(terminal, part)
+        elif part.strip():
+            output += terminal.run(f"{part}\nenv > .exported")
+            exported = (terminal.directory / ".exported").read_text()
+            terminal.environ |= dict(re.findall(r"(?m)^((?:KV|REDISCLI)_\w+)=(.*)", exported))
+    return output
+
+
+def start_server(terminal: Terminal, command: str) -> None:
+    """Start it on each machine that its flags are meant for, and wait until it listens."""
+    if named := re.search(r"--host (10\S+)", command):
+        hosts: tuple[str, ...] = (named[1],)
+    elif count := re.search(r"--bootstrap-expect (\d)", command):
+        hosts = HOSTS[: int(count[1])]
+    else:
+        hosts = ("10.0.0.3",) if "--witness" in command else ("127.0.0.1",)
+    for host in hosts:
+        own = f"/etc/kv-store/{host}" if "--tls-cert" in command else "/etc/kv-store"
+        terminal.start_on(host, command.replace("/etc/kv-store", own))
+    for host in hosts:
+        terminal.run(f"until nc -z {host} 6379; do sleep 0.1; done")
+
+
+def start_afresh(terminal: Terminal) -> None:
+    terminal.kill()
+    terminal.run("rm -rf 10.0.0.? 127.0.0.1 data")
+
+
+def key_is_deleted(host: str) -> str:
+    """Write a key, note the time in the file ``at``, and delete the key."""
+    return (
+        f"redis-cli -h {host} SET user:1 old\n"
+        f"{NEXT_SECOND}; date +%T > at; {NEXT_SECOND}; redis-cli -h {host} DEL user:1"
+    )
+
+
+def redis_at(host: str, port: int) -> str:
+    return (
+        f"redis-server --bind {host} --port {port} --protected-mode no --daemonize yes "
+        f"--dbfilename {host}-{port}.rdb\nuntil redis-cli -h {host} -p {port} PING; do sleep 0.1; done"
+    )
+
+
+def set_up_as_released(page: str, *patterns: str) -> Callable[[Terminal], None]:
+    """Today's pages leave the set-up to PRODUCTION. Unless nodes run there, type that of a release."""
+
+    def set_up(terminal: Terminal) -> None:
+        if "runs" not in terminal.run(f"! nc -z {HOSTS[0]} 6379 || echo runs"):
+            blocks = shell_blocks("0.10.0")[page]
+            type_page(terminal, [e for e in blocks if any(matches(p, e) for p in patterns)])
+
+    return set_up
+
+
+# By page: the steps before each block that a pattern matches. A string is typed.
+BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
+    "docs/BACKUPS.md": {
+        r"backup monday": ["kv-cluster start --nodes 1 -- --backup-every 6h --backup-to backups"],
+        r"--keys 'user:\*'\n": [key_is_deleted("127.0.0.1")],
+        r"1s ago": [
+            """id=$(redis-cli STATUS | sed 's/.*"cluster_id": "\\([^"]*\\).*/\\1/')\n"""
+            "until ls backups/*$id.backup; do sleep 0.1; done",
+            f"{NEXT_SECOND}; {NEXT_SECOND}",
+        ],
+        r"--from /var/lib": [
+            start_afresh,
+            "mkdir -p /srv/backups",
+            "kv-store-server --host 10.0.0.1 --primary --data-dir /var/lib/kv-store "
+            "--backup-every 6h --backup-to /srv/backups",
+            "kv-cluster status --wait --endpoints 10.0.0.1:6379",
+            key_is_deleted("10.0.0.1"),
+        ],
+    },
+    "docs/CAPACITY.md": {r"INFO commandstats": [redis_at("10.0.0.9", 6379)]},
+    "docs/CLUSTERING.md": {
+        r"--bootstrap-expect 3": [start_afresh, SECRETS],
+        r"export KV_ENDPOINTS=10": [
+            set_up_as_released("docs/CLUSTERING.md", "--bootstrap-expect 3")
+        ],
+        r"--endpoints 10\.0\.0\.4": [f"{FOURTH} {ACCESS}"],
+        r"--bootstrap-expect 2": [start_afresh],
+        r"--learner": ["kv-cluster status --wait"],
+    },
+    "docs/FROM_REDIS.md": {
+        r"import redis://": [
+            "kv-cluster start",
+            redis_at("10.0.0.9", 6379),
+            "redis-cli -h 10.0.0.9 SET k v && redis-cli -h 10.0.0.9 ACL SETUSER ann on '>pw'",
+        ],
+        r"REPLICAOF": [redis_at("127.0.0.1", 7000)],
+        r"move redis://": ["redis-cli CLIENT UNPAUSE", redis_at("10.0.0.9", 7000)],
+    },
+    "docs/MACHINES.md": {
+        r"INFO commandstats": [redis_at("10.0.0.9", 6379), f"ln -s {ROOT}/benchmarks {ROOT}/docs ."]
+    },
+    "docs/MONITORING.md": {r"status --wait": ["kv-cluster start"]},
+    "docs/SECURITY.md": {
+        r"restart -- --password-file": ["kv-cluster start"],
+        r"--tls-cert": [start_afresh],
+        r"redis-cli --tls": [
+            set_up_as_released("docs/SECURITY.md", "certs certs", "--tls-cert"),
+            f"KV_PASSWORD_FILE=password KV_TLS_CA=certs/ca.pem kv-cluster status --wait --endpoints {JOIN}",
+        ],
+    },
+    "docs/SETTINGS.md": {r"restart --": ["kv-cluster start"]},
+    "docs/TROUBLESHOOTING.md": {
+        r"\nkv-cluster status --endpoints": [MACHINES],
+        r"--data-dir /mnt": [
+            Terminal.kill,
+            "rm -f rescued.kv && mkdir mnt && mv 10.0.0.3/data/10.0.0.3-6379 /mnt/kv-store",
+        ],
+        r"cluster_id": [start_afresh, MACHINES],
+    },
+}
+# What a reader fills in or repeats, and what stands in for other machines.
+TYPED: Final = {
+    r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
+    r"(?m)^sleep 60$": "redis-cli -h 10.0.0.9 SET k v",
+    r"--at 10:32": "--at $(cat at)",
+    r"# on 10\.0\.0\.4: .*": FOURTH.replace("10.0.0.2:6379,", ""),
+    r"(?m)^for host .*\n +ssh ": rf"{SSH}\n\g<0>",
+    r"install -d .* /run/kv": "mkdir -p /run/kv",  # its user and group are not here
+}
+# Output that tells of a failure, though the exit status is 0.
+FAILURE: Final = re.compile(r"a node is missing|\b0 keys put back|(?m:^(ERR|NOAUTH|LOADING) )")
+
+
+def shell_blocks(version: str = "today") -> dict[str, list[Example]]:
+    pages: dict[str, list[Example]] = {}
+    for each in todays_examples() if version == "today" else all_examples():
+        is_run = each.is_shell and not any(matches(pattern, each) for pattern in NOT_RUN_TODAY)
+        if is_run and each.version == version and each.page != "raft/README.md":
+            pages.setdefault(each.page, []).append(each)
+    return pages
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("page", shell_blocks())
+def test_commands_of_a_page_succeed_from_top_to_bottom(terminal: Terminal, page: str) -> None:
+    type_page(terminal, shell_blocks()[page])
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("version", sampled(RUN_BY_PAGE))
+def test_commands_of_a_released_page_that_has_changed_still_succeed(
+    tmp_path_factory: pytest.TempPathFactory, version: str
+) -> None:
+    assert shell_blocks(version)
+    for page, blocks in shell_blocks(version).items():
+        todays = (each.text for each in shell_blocks().get(page, ()))
+        if not all(each.text in todays for each in blocks):  # in the same order
+            with closing(Terminal(tmp_path_factory.mktemp("t"))) as terminal:
+                type_page(terminal, blocks)
+
+
+def type_page(terminal: Terminal, blocks: list[Example]) -> None:
+    for example in blocks:
+        for pattern, steps in BEFORE.get(example.page, {}).items():
+            for step in steps if matches(pattern, example) else ():
+                types(terminal, step) if isinstance(step, str) else step(terminal)
+        text = example.text
+        for shown, typed in TYPED.items():
+            text = re.sub(shown, typed, text)
+
+        output = types(terminal, text)
+
+        assert not FAILURE.search(output), f"{text}\n{output}"
+
+
+def test_every_preparation_has_its_block() -> None:
+    pages = shell_blocks(), shell_blocks("0.10.0")
+
+    assert [
+        (page, pattern)
+        for page, patterns in BEFORE.items()
+        for pattern in patterns
+        if not any(matches(pattern, each) for blocks in pages for each in blocks.get(page, ()))
+    ] == []

@@ -1,0 +1,945 @@
+"""The manager bootstraps, starts, monitors and stops clusters of fake nodes."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from cluster_manager import ClusterBusyError, ManagerError, main
+from kvstore.health.cluster_checks import summarize
+from kvstore.manager import processes
+from kvstore.manager.node_client import parse_reply
+from kvstore.manager.ports import find_free_ports
+from kvstore.manager.processes import process_start_time
+from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
+from kvstore.settings.parsing import parse_settings
+from tests.kvstore.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run
+from tests.raft.support.waits import eventually
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.program import ROOT
+
+
+@pytest.fixture
+def cluster(make: Callable[..., Cluster]) -> Cluster:
+    return make()
+
+
+# ---- Start ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_start_when_nothing_runs_then_prints_exactly_the_lines_of_the_design(
+    cluster: Cluster, monkeypatch
+):
+    """Scripts compare this output. The nodes outlive the program."""
+    monkeypatch.setenv("KV_TLS_CA", "ca.pem")
+    monkeypatch.setenv("KV_MAX_MEMORY", "1gb")
+    port = cluster.base_port
+
+    done = run("--action", "start", "--base-port", port, "--data-dir", cluster.data_dir)
+
+    assert done.stdout == (
+        "Starting KV Store Cluster (3 nodes: 1 primary + 2 secondary)...\n"
+        f"Starting node1 on port {port} (PRIMARY)...\n"
+        f"Starting node2 on port {port + 1} (SECONDARY)...\n"
+        f"Starting node3 on port {port + 2} (SECONDARY)...\n"
+        "Cluster started successfully!\n"
+    )
+    assert (done.stderr, done.returncode) == ("", 0)
+    status = cluster.status()
+    assert [node.role for node in status.nodes] == ["PRIMARY", "SECONDARY", "SECONDARY"]
+    assert all(node.voter for node in status.nodes)
+    node = psutil.Process(status.nodes[2].pid)
+    assert os.getsid(node.pid) == node.pid, "a hang-up of the terminal would reach it"
+    # A server would take a client's KV_TLS_CA for its own setting, and lack two others.
+    assert node.environ().keys() & {"KV_TLS_CA", "KV_MAX_MEMORY"} == {"KV_MAX_MEMORY"}
+
+
+def test_start_when_another_python_is_given_then_the_nodes_run_with_it(make, tmp_path: Path):
+    """It may have packages that the manager's own Python lacks."""
+    cluster = make(nodes=1, python=str(tmp_path / "missing"))
+
+    with pytest.raises(FileNotFoundError, match="missing"):
+        cluster.begin()
+
+
+@pytest.mark.cluster
+def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
+    """The nodes that run are left alone."""
+    cluster.begin()
+    cluster.failover("node2", cluster.output_lines.append)
+    pid = cluster.status().nodes[1].pid
+    cluster.kill_node("node1")
+
+    output = cluster.begin()
+
+    assert output == [
+        "2 of 3 nodes run already.",
+        f"Starting node1 on port {cluster.base_port} (SECONDARY)...",
+        "node2 is the primary.",
+        "Cluster started successfully!",
+    ]
+    assert cluster.running() == ["node1", "node2", "node3"]
+    assert cluster.status().nodes[1].pid == pid
+
+
+@pytest.mark.cluster
+def test_start_when_all_nodes_are_down_then_names_the_primary_once_it_is_elected(cluster: Cluster):
+    cluster.begin()
+    cluster.end()
+
+    output = cluster.begin()
+
+    assert output[1:-1] == [
+        *(f"Starting {node.node_id} on port {node.port}..." for node in cluster.nodes),
+        f"{cluster.status().primary} is the primary.",
+    ]
+
+
+@pytest.fixture
+def namesake(tmp_path: Path) -> Iterator[psutil.Popen]:
+    """A process that does nothing, with node1's flags and a name that is easily misread."""
+    program = tmp_path / "a) S 1 (b"
+    program.symlink_to(Path(sys.executable).resolve())
+    code = "import signal; signal.pause()"
+    process = psutil.Popen([str(program), "-c", code, "--node-id=node1"])
+    eventually(process.cmdline, "the kernel has its command line, which it lacks right after exec")
+    yield process
+    process.kill()
+    process.wait()
+
+
+def write_pid_file(cluster: Cluster, index: int, pid: int, start: Mapping[str, object]) -> None:
+    cluster.data_dir.mkdir(exist_ok=True)
+    cluster.nodes[index].pid_file.write_text(json.dumps({"pid": pid, **start, "port": 1}))
+
+
+@pytest.mark.skipif(not processes.PROC.exists(), reason="Linux has it")
+@pytest.mark.parametrize("other", [{"boot_id": "another"}, {"start_ticks": 1}])
+def test_running_when_the_pid_file_is_of_another_start_then_the_process_is_not_the_node(
+    cluster: Cluster, namesake: psutil.Popen, other: Mapping[str, object], monkeypatch
+):
+    """With another boot or start time, the file refers to a process that has exited."""
+    start = process_start_time(namesake)
+    up_s = float(Path("/proc/uptime").read_text().split()[0])
+    assert isinstance(ticks := start["start_ticks"], int)
+    assert up_s - 3600 < ticks / os.sysconf("SC_CLK_TCK") <= up_s  # no test takes an hour
+
+    for mark in ({**start, **other}, {"create_time": "?"}, {}):
+        write_pid_file(cluster, 0, namesake.pid, mark)
+        assert cluster.running() == []
+
+    write_pid_file(cluster, 0, namesake.pid, start)
+    # Creation times move when the clock is set, by NTP or after a machine was suspended.
+    monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1000.0)
+    assert cluster.running() == ["node1"]
+
+
+def test_running_when_a_pid_file_is_stale_or_torn_then_no_process_is_taken_for_the_node(
+    cluster: Cluster,
+):
+    """Another process may have the pid by now, with other flags."""
+    own = psutil.Process()
+    write_pid_file(cluster, 1, own.pid, process_start_time(own))
+    cluster.nodes[2].pid_file.write_text("torn {")
+
+    assert cluster.running() == []
+    assert cluster.end() == ["The cluster is not running."]
+
+
+@pytest.mark.parametrize(("off_s", "running"), [(0.5, ["node1"]), (-0.5, ["node1"]), (60, [])])
+def test_running_when_there_is_no_proc_then_the_creation_time_counts(
+    cluster: Cluster,
+    namesake: psutil.Popen,
+    off_s: float,
+    running: list[str],
+    tmp_path: Path,
+    monkeypatch,
+):
+    """macOS has nothing better."""
+    monkeypatch.setattr(processes, "PROC", tmp_path / "missing")
+    # The real one moves with the clock.
+    monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1000.0)
+    assert process_start_time(namesake) == {"create_time": 1000.0}
+    write_pid_file(cluster, 0, namesake.pid, {"create_time": 1000.0 + off_s})
+
+    assert cluster.running() == running
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offset", [1, 1 + PEER_PORT_OFFSET])
+def test_start_when_a_port_is_in_use_then_names_who_uses_it(cluster: Cluster, offset: int):
+    """Both ports of every node are tried before anything is started, and no directory is left."""
+    port = cluster.base_port + offset
+
+    with (
+        socket.create_server(("127.0.0.1", port)),
+        pytest.raises(ManagerError, match=rf"port {port} \(node2.* is in use by pid {os.getpid()}"),
+    ):
+        cluster.begin()
+
+    assert not cluster.data_dir.exists()
+
+
+@pytest.mark.cluster
+def test_start_when_a_node_dies_then_shows_its_last_lines_and_stops_the_others(
+    cluster: Cluster, monkeypatch
+):
+    """The message has the exit status, and the last 15 lines of the log."""
+    monkeypatch.setenv("FAKE_DIES", "node2")
+
+    with pytest.raises(ManagerError) as caught:
+        cluster.begin()
+
+    lines = str(caught.value).splitlines()
+    assert lines[0].startswith("node2 exited with status 3 while it was starting.")
+    assert lines[0].endswith(f"The end of {cluster.node('node2').log}:")
+    assert [line.strip() for line in lines[1:]] == [f"line {number}" for number in range(5, 20)]
+    assert cluster.running() == []
+    assert not list(cluster.data_dir.glob("*.pid"))
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left_to_it(
+    cluster: Cluster, make, monkeypatch, is_interrupted: bool
+):
+    """To read a long log takes time. Stopping the nodes would make it longer."""
+    cluster.begin()
+    cluster.end()
+    monkeypatch.setenv("FAKE_BEHIND", "node3")
+    clock = FakeTimeoutClock("node3 has applied", is_interrupted)
+
+    with pytest.raises(clock.error):
+        make(clock=clock).start(print, clock.progress)
+
+    assert cluster.running() == ["node1", "node2", "node3"]
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("behaviour", "message"),
+    [
+        ("DIES", r"node2 exited with status 3(?s:.*)A majority"),
+        # Somebody may have copied the directory from elsewhere.
+        ("FOREIGN", r"node2 belongs to cluster elsewhere, but .*data/node2"),
+    ],
+)
+def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_running(
+    cluster: Cluster, monkeypatch, behaviour, message
+):
+    """One bad node is no reason to stop serving the data."""
+    cluster.begin()
+    cluster.end()
+    monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
+
+    with pytest.raises(ManagerError, match=message):
+        cluster.begin()
+
+    assert cluster.running() == ["node1", "node3"]
+    assert cluster.status().healthy
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("behaviour", "message", "is_interrupted"),
+    [
+        ("LEARNER", "node2 is not a voter yet", False),
+        ("BEHIND", "node2 has applied 6 of 7 entries", False),
+        ("LEARNER", "node2 is not a voter yet", True),
+    ],
+)
+def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster(
+    make, monkeypatch, behaviour: str, message: str, is_interrupted: bool
+):
+    """A node is ready when it votes and has applied what was committed. The error names the reason."""
+    monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
+    clock = FakeTimeoutClock(message, is_interrupted)
+    cluster = make(nodes=2, clock=clock)
+
+    with pytest.raises(clock.error, match=None if is_interrupted else f"in time: {message}"):
+        cluster.start(cluster.output_lines.append, clock.progress)
+
+    assert cluster.running() == []
+    assert not list(cluster.data_dir.glob("*.pid"))
+
+
+@pytest.mark.cluster
+def test_start_when_a_node_is_loading_then_waits_as_long_as_it_makes_progress(make, monkeypatch):
+    monkeypatch.setenv("FAKE_BEHIND", "node2")
+    shown: list[str] = []
+    cluster = make(nodes=2, clock=lambda: 0.6 * WAIT_TIMEOUT_S * len(shown))
+    node = cluster.node("node2")
+
+    def load_more(waiting: str) -> None:
+        if "is loading" in waiting:
+            shown.append(waiting)
+        if "node2" in waiting and node.directory.exists() and len(shown) < 3:
+            pid = json.loads(node.pid_file.read_text())["pid"]
+            (node.directory / "load-progress").write_text(f"{pid} {len(shown) + 1} 4")
+
+    with pytest.raises(ManagerError, match="in time: node2 is loading its data: 75%"):
+        cluster.start(print, load_more)
+
+
+@pytest.mark.cluster
+def test_start_when_more_nodes_are_asked_for_then_the_new_ones_join(make):
+    """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
+    two = make(nodes=2)
+    two.begin()
+    three = make(nodes=3, base_port=two.base_port)
+
+    output = three.begin()
+
+    assert output[0] == "2 of 3 nodes run already."
+    assert three.status().failures_tolerated == 1
+    with pytest.raises(ManagerError, match="has 3 nodes from port"):
+        two.begin()
+    # To start a cluster twice is no error.
+    again = run("--action", "start", "--data-dir", two.data_dir)
+    assert again.stdout == "The cluster is already running (3 nodes, primary node1).\n"
+    assert again.returncode == 0
+
+
+# ---- Bootstrap -----------------------------------------------------------------------------------
+
+
+RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
+    "nodes": {"node1": {"port": PORT, "learner": false}}}"""
+
+
+@pytest.mark.parametrize(
+    ("record", "offset", "message"),
+    [
+        # A lost cluster is not silently replaced by an empty one.
+        (RECORD, 0, r"holds data any more.*Restore.*delete .*cluster\.json"),
+        # Members know each other by their addresses.
+        (RECORD, 1, "--base-port PORT"),
+        # What is damaged, or of another version, does not count as missing.
+        ("torn {", 0, r"cluster\.json cannot be read"),
+        ('{"format": 2}', 0, r"cluster\.json cannot be read"),
+        ('{"cluster_id": "c", "nodes": 3}', 0, "has format 1, but .* knows format 2"),
+        ('{"format": 3, "nodes": []}', 0, "has format 3, but .* knows format 2"),
+    ],
+)
+def test_bootstrap_when_the_record_does_not_fit_then_says_what_to_do(
+    cluster: Cluster, record: str, offset: int, message: str
+):
+    port = str(cluster.base_port + offset)
+    cluster.data_dir.mkdir()
+    (cluster.data_dir / "cluster.json").write_text(record.replace("PORT", port))
+
+    with pytest.raises(ManagerError, match=message.replace("PORT", port)):
+        cluster.begin()
+
+
+@pytest.mark.cluster
+def test_bootstrap_when_started_again_then_is_not_repeated(cluster: Cluster):
+    """Only the very first start passes --primary, and only to node1."""
+    cluster.begin()
+    founded = cluster.cluster_id()
+    cluster.end()
+    # The manager may have died before it wrote the record.
+    (cluster.data_dir / "cluster.json").unlink()
+    shutil.rmtree(cluster.node("node1").directory)
+
+    cluster.begin()
+
+    assert cluster.cluster_id() == founded
+    starts = {node.node_id: cluster.argv(node.node_id) for node in cluster.nodes}
+    assert ["--primary" in argv for argv in starts["node1"]] == [True, False]
+    assert not any("--primary" in argv for argv in starts["node2"] + starts["node3"])
+    join = f"--join=127.0.0.1:{cluster.base_port},127.0.0.1:{cluster.base_port + 1}"
+    assert join in starts["node3"][0]
+
+
+@pytest.mark.cluster
+def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
+    """The store would be empty, and the way back would look like a mix-up of two clusters."""
+    cluster = make(nodes=1)
+    cluster.begin()
+    in_memory = make(nodes=None, server_args=["--in-memory"])
+
+    with pytest.raises(ManagerError, match=r"has its data on disk.* Leave out --in-memory, or"):
+        in_memory.restart(print)
+    assert cluster.running() == ["node1"]
+    cluster.end()
+    with pytest.raises(ManagerError, match=r"has its data on disk.* Leave out --in-memory, or"):
+        in_memory.begin()
+
+    assert cluster.begin()[-1] == "Cluster started successfully!"
+
+
+@pytest.mark.cluster
+def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(make):
+    """If no node fits the record, the record is wrong, and not the data of all nodes."""
+    cluster = make(nodes=2)
+    cluster.begin()
+    cluster.end()
+    founded = cluster.cluster_id()
+    path = cluster.data_dir / "cluster.json"
+    path.write_text(path.read_text().replace(founded, "elsewhere"))
+
+    with pytest.raises(
+        ManagerError, match=rf"names cluster elsewhere, but .* of {founded}\. Leave the"
+    ):
+        cluster.begin()
+
+    assert cluster.running() == []
+    path.unlink()
+    assert cluster.begin()[-1] == "Cluster started successfully!"
+
+
+# ---- Stop ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
+    """Otherwise nodes that are about to stop would hold an election."""
+    cluster.begin()
+    pids = {node.node_id: node.pid for node in cluster.status().nodes}
+
+    output = cluster.end()
+
+    order = ("node2", "node3", "node1")
+    stopping = [f"Stopping {node_id} (pid {pids[node_id]})..." for node_id in order]
+    assert output == [*stopping, "Cluster stopped."]
+    assert cluster.running() == []
+    assert not list(cluster.data_dir.glob("*.pid"))
+    assert cluster.end() == ["The cluster is not running."]
+
+
+def test_stop_when_there_was_never_a_cluster_then_succeeds_and_leaves_no_trace(cluster: Cluster):
+    """To stop what does not run is no error."""
+    arguments = ["--action", "stop", *map(str, cluster.layout_args)]
+    # A program that nobody runs. With the real one, other clusters on this host would count.
+    assert main(arguments, cluster.data_dir / "nobody.py") == 0
+    assert not cluster.data_dir.exists()
+
+
+@pytest.mark.cluster
+def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make, monkeypatch):
+    """The output says that SIGKILL was needed."""
+    monkeypatch.setenv("FAKE_STUBBORN", "node2")
+    cluster = make(nodes=2, stop_timeout_s=0.5)
+    cluster.begin()
+
+    output = cluster.end()
+
+    assert "node2 did not stop within 0.5 s: killed with SIGKILL." in output
+    assert cluster.running() == []
+
+
+@pytest.mark.cluster
+def test_stop_when_the_kernel_frees_the_ports_late_then_waits_for_that(make, monkeypatch):
+    """Otherwise a start right after the stop would find them in use."""
+    cluster = make(nodes=1)
+    cluster.begin()
+    answers = [True, True, False, False]
+    monkeypatch.setattr(processes, "is_port_free", lambda host, port: answers.pop())
+
+    cluster.end()
+
+    assert answers == []
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        *("restart", "add --node-id n", "replace --node-id n", "remove --node-id n", "failover"),
+        *("backup --to missing", "export --to missing", "import --from redis://NOBODY", "monitor"),
+    ],
+)
+def test_action_when_there_is_no_cluster_then_says_so_and_leaves_no_trace(
+    make, capsys, nobody: str, action: str
+):
+    """Perhaps the name of the directory is mistyped. Nobody has asked for a new cluster."""
+    cluster = make(nodes=1)
+    argv = ["--action", *action.replace("NOBODY", nobody).split(), *map(str, cluster.layout_args)]
+
+    assert main(argv, FAKE_NODE) == 1
+
+    output = f"there is no cluster in {cluster.data_dir}/. To create one: --action start. For nodes"
+    assert capsys.readouterr().err.startswith(f"cluster_manager: {output}")
+    assert not cluster.data_dir.exists()
+
+
+@pytest.mark.slow
+def test_program_when_a_package_is_missing_then_says_how_to_install_it():
+    """It is easy to forget the virtual environment. -S hides what is installed."""
+    done = subprocess.run(
+        [sys.executable, "-S", ROOT / "cluster_manager.py", "--help"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 1
+    assert done.stderr.startswith("cluster_manager.py: this Python has no psutil: pip install -r")
+
+
+@pytest.mark.parametrize(
+    ("action", "exit_status", "message"),
+    [
+        ("backup --to DIR/missing/b.kv", 1, "there is no directory DIR/missing: --to names the"),
+        ("export --to DIR", 1, "DIR is a directory: --to names the file to write"),
+        ("certs --to DIR/file", 1, "DIR/file is a file: --to names the directory for the cert"),
+        ("verify DIR/pipe", 1, "DIR/pipe is not a file"),  # to read from it could take for ever
+        ("start --data-dir DIR/file", 2, "--data-dir: DIR/file is not a directory"),
+    ],
+)
+def test_path_when_it_is_of_no_use_then_says_why(
+    make, tmp_path, capsys, monkeypatch, action: str, exit_status: int, message: str
+):
+    """Before anything is asked of the cluster, and without an errno."""
+    monkeypatch.chdir(tmp_path)  # where a person runs the tests there may be a cluster
+    (tmp_path / "file").touch()
+    os.mkfifo(tmp_path / "pipe")
+    ports = ["--base-port", str(make(nodes=1).base_port)]
+
+    argv = ["--action", *action.replace("DIR", str(tmp_path)).split(), *ports]
+
+    assert main(argv, FAKE_NODE) == exit_status
+    message = message.replace("DIR", str(tmp_path))
+    assert capsys.readouterr().err.startswith(f"cluster_manager: {message}")
+
+
+def test_lock_when_another_manager_holds_it_then_waits_and_gives_up(make):
+    """Two managers never start or stop nodes of one directory at the same time."""
+    one, other = make(), make(clock=itertools.count().__next__)
+
+    with one._local.locked(), pytest.raises(ClusterBusyError, match="another"):
+        other.begin()
+
+
+# ---- Status --------------------------------------------------------------------------------------
+
+DESIGN_FIELDS = [
+    *("node_id", "port", "pid", "alive", "role", "term", "commit_index", "applied_index", "lag"),
+    *("keys", "memory_bytes", "cpu_percent", "uptime_seconds"),
+]
+
+
+@pytest.mark.cluster
+def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(cluster: Cluster):
+    """0 means that a majority is healthy. Scripts rely on the names of the fields in the JSON."""
+    argv = ("--action", "status", "--data-dir", cluster.data_dir)
+    cluster.begin()
+    # On a busy machine a node may answer late.
+    eventually(lambda: cluster.status().failures_tolerated == 1, "one node may fail")
+
+    done = run(*argv, "--json")
+    status = json.loads(done.stdout)
+
+    assert done.returncode == 0
+    assert status["healthy"] is True
+    assert (status["primary"], status["failures_tolerated"]) == ("node1", 1)
+    assert [list(node)[: len(DESIGN_FIELDS)] for node in status["nodes"]] == [DESIGN_FIELDS] * 3
+    node2 = status["nodes"][1]
+    assert (node2["role"], node2["alive"], node2["lag"], node2["keys"]) == ("SECONDARY", True, 0, 5)
+    assert node2["memory_bytes"] > 1_000_000
+
+    cluster.kill_node("node2")
+    table = run(*argv)
+
+    assert table.returncode == 0
+    assert "node2 is not running." in table.stdout
+    assert "node1 is primary; 2 of 3 nodes tolerate 0 failures." in table.stdout
+    cluster.kill_node("node3")
+    assert run(*argv).returncode == 1
+    cluster.kill_node("node1")
+    assert run(*argv).returncode == 1
+
+
+@pytest.mark.cluster
+def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
+    """A suspended process does not notice SIGTERM either, so the manager wakes it to stop it."""
+    cluster = make(nodes=2)
+    cluster.begin()
+    cluster.suspend("node2")
+
+    status = cluster.status()
+    output = cluster.end()
+
+    hung = status.nodes[1]
+    assert (hung.alive, hung.role, hung.overloaded) == (True, None, True)
+    assert hung.problem == "does not answer: it accepts connections, but is overloaded or hangs"
+    assert not status.healthy
+    assert not [line for line in output if "SIGKILL" in line]
+    assert cluster.running() == []
+
+
+def test_status_when_a_process_has_not_opened_its_port_yet_then_it_is_starting(
+    make, monkeypatch, capsys
+):
+    """It must not look dead. After a minute it does not count as starting any more."""
+    cluster = make(nodes=1)
+    arguments = ["--action", "status", *map(str, cluster.layout_args)]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(processes.NodeProcesses, "find", lambda *_: psutil.Process())
+        patch.setattr(processes, "_settings_of", lambda *_: parse_settings([], {}))
+        patch.setattr(processes, "OPENS_PORT_S_MAX", float("inf"))
+        main(arguments)
+        starting = capsys.readouterr().out
+        patch.setattr(processes, "OPENS_PORT_S_MAX", -float("inf"))
+        main(arguments)
+
+    assert starting.splitlines()[1].split()[:2] == ["node1", "starting"]
+    assert "node1 is starting." in starting and "Lost quorum" not in starting
+    assert "node1 does not answer" in capsys.readouterr().out
+
+
+def test_answer_when_a_node_closes_the_connection_instead_then_the_error_says_so():
+    with pytest.raises(ValueError, match="closed the connection without an answer"):
+        parse_reply(b"")
+
+
+def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
+    """The ports are left, where the nodes would be. The way out is named, --endpoints too."""
+    cluster = make(nodes=1)
+
+    assert main(["--action", "status", *map(str, cluster.layout_args)]) == 1
+
+    shown = capsys.readouterr().out
+    assert [line.split() for line in shown.splitlines()[:2]] == [
+        ["node", "role", "port"],
+        ["node1", "down", str(cluster.base_port)],
+    ]
+    for text in ("Not healthy", "--action start", "--endpoints HOST:PORT"):
+        assert text in shown
+
+
+@pytest.mark.cluster
+def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
+    cluster = make(nodes=1)
+    cluster.begin()
+    status = ["--action", "status", *map(str, cluster.layout_args)]
+
+    cluster.kill_node("node1")
+    assert main(status) == 1
+    assert "NODE_DOWN" in capsys.readouterr().out
+
+    cluster.end()
+    assert main(status) == 1
+    shown = capsys.readouterr().out
+    assert "all nodes here are stopped" in shown and "--action start" in shown
+    assert "NODE_DOWN" not in shown and "disaster" not in shown
+
+
+# ---- Monitor -------------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(make):
+    """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
+    cluster = make(nodes=1)
+    cluster.begin()
+    cluster.end()
+    watching = subprocess.Popen(
+        command("--action", "monitor", "--data-dir", cluster.data_dir),
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    assert watching.stdout is not None
+    lines = iter(watching.stdout.readline, "")
+    assert any("successfully" in line for line in lines)
+    cluster.kill_node("node1")
+    assert any("node1 was restarted with pid" in line for line in lines)
+
+    eventually(lambda: cluster.status().healthy, "it is healthy")
+    watching.send_signal(signal.SIGINT)
+    stdout, _ = watching.communicate(timeout=WAIT_TIMEOUT_S)
+
+    assert watching.returncode == 0
+    assert stdout.endswith("the nodes keep running (--action stop stops them).\n")
+    assert cluster.running() == ["node1"]
+
+
+class Clock:
+    """A clock that advances only when a test sets it."""
+
+    now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def watched(
+    make: Callable[..., Cluster], exit_status: int
+) -> tuple[Cluster, Clock, list[tuple[object, ...]]]:
+    """A cluster of one node that dies at each start, with its clock and its starts."""
+    clock = Clock()
+    starts: list[tuple[object, ...]] = []
+
+    def spawn(*argv: object, **_: object) -> SimpleNamespace:
+        starts.append(argv)
+        no_pid = 2**22  # higher than any on Linux
+        return SimpleNamespace(pid=no_pid, create_time=lambda: 0.0, poll=lambda: exit_status)
+
+    cluster = make(nodes=1, spawn=spawn, clock=clock)
+    cluster.data_dir.mkdir()
+    cluster.start_node("node1")
+    return cluster, clock, starts
+
+
+@pytest.mark.slow
+def test_monitor_when_a_node_dies_repeatedly_then_waits_longer_each_time(make):
+    """At once, then after 1, 2, 4 ... 30 s. The backoff resets after a minute's run."""
+    cluster, clock, starts = watched(make, exit_status=3)
+    pauses = []
+
+    for _ in range(8):
+        due = clock.now
+        died = cluster.watch()
+        while len(died) < 2:
+            clock.now += 0.5
+            died += cluster.watch()
+        assert died[0].startswith("node1 exited with status 3; it is restarted")
+        pauses.append(clock.now - due)
+
+    assert pauses == [0, 1, 2, 4, 8, 16, 30, 30]
+    assert len(starts) == 9
+    assert not any("--primary" in str(argv) for argv in starts)
+    clock.now += 60
+    assert cluster.watch()[0] == "node1 exited with status 3; it is restarted now."
+
+
+@pytest.mark.parametrize(
+    ("exit_status", "why"),
+    [(78, "its data or its cluster is wrong"), (79, "it was removed from the cluster")],
+)
+def test_monitor_when_starting_a_node_again_cannot_help_then_names_it_and_leaves_it(
+    make, exit_status, why
+):
+    """Its data or its cluster is wrong, or it was removed."""
+    cluster, clock, starts = watched(make, exit_status)
+
+    events = cluster.watch()
+    clock.now += 100
+
+    assert len(events) == 1
+    assert events[0].startswith(f"node1 exited with status {exit_status}: {why}, so it is not")
+    assert cluster.watch() == []
+    assert len(starts) == 1
+
+
+def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
+    """A node that is missing while another manager works has not died. A stop removes the pid file."""
+    cluster, _, starts = watched(make, exit_status=1)
+
+    with make(nodes=1)._local.locked():
+        assert cluster.watch() == []
+    cluster.node("node1").pid_file.unlink()
+    assert cluster.watch() == []
+
+    assert len(starts) == 1
+
+
+# ---- Command line --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        (["--action", "explode"], "invalid choice: 'explode'"),
+        ([], "COMMAND --help shows its flags"),
+        (["--act", "start"], "start has no --act"),
+        (["--action", "start", "--nodes", "0"], "1 to 7 voters, not 0"),
+        (["--action", "start", "--nodes", "8"], "1 to 7 voters, not 8. For more copies"),
+        (["--action", "start", "--timeout", "-1"], "--timeout: expected seconds, more than 0, not"),
+        (["--action", "status", "--endpoints", ":1"], "expected HOST:PORT, not ':1'"),
+        (["--action", "backup", "--to", "b", "--from-node", "h:"], "--from-node: expected a port"),
+        (["--action", "start", "--fsync", "no"], "--fsync (flags for the servers go after --)"),
+        (["--action", "start", "--base-port", "55534"], "peer port would be 65536"),
+        (["--action", "start", "--", "--prot", "1"], "did you mean '--port'?"),
+        (["--action", "start", "--", "--fsync", "maybe"], "--fsync: expected always or no"),
+        (["--action", "start", "--", "--port=1"], "leave out --port: the manager sets it"),
+        (["--action", "start", "--", "--primary"], "leave out --primary: the manager sets it"),
+        (["--action", "start", "--", "--learner"], "leave out --learner: the manager sets it"),
+        (["--action", "add"], "--action add needs --node-id"),
+        (["--action", "replace"], "--action replace needs --node-id"),
+        (["--action", "status", "--node-id", "n"], "--node-id goes with --action start or stop or"),
+        (["--action", "stop", "node2"], "To name a node: --action stop --node-id node2"),
+        (["--action", "stop", "--node-id", ""], "--node-id is empty"),
+        (["--action", "remove", "--node-id", "n", "--learner"], "--learner goes with --action add"),
+        (["--action", "stop", "--json"], "--json goes with --action status or top or memory only"),
+        (["--action", "backup"], "--action backup needs --to"),
+        (["--action", "move", "--to", "u", "--back", "--dry-run"], "not allowed with"),
+        (["--action", "verify"], "--action verify needs FILE"),
+        (["--action", "restore", "--force"], "--action restore needs --from"),
+        (["--action", "restore", "--from", "f", "--keys", "*"], "--keys and --to go with --at"),
+        (
+            ["--action", "restore", "--at", "1:00", "--endpoints", "h:1"],
+            "--endpoints goes with --keys",
+        ),
+        (["--action", "start", "--force"], "--force goes with --action stop or restart or remove"),
+        (["--action", "start", "backup.kv"], "FILE goes with --action verify only"),
+        (
+            ["--action", "restart", "--to", "n"],
+            "--to goes with --action failover or backup or restore or export or move or certs only",
+        ),
+    ],
+)
+def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, message, capsys, make):
+    """Wrong arguments are refused before anything starts. That includes those for the servers."""
+    cluster = make(nodes=1)
+    where = ["--base-port", str(cluster.base_port), "--data-dir", str(cluster.data_dir)]
+    with pytest.raises(SystemExit) as caught:
+        sys.exit(main([*where, *argv], FAKE_NODE))
+
+    assert caught.value.code == 2
+    assert message in capsys.readouterr().err
+    assert not cluster.data_dir.exists()
+
+
+def test_configuration_file_when_it_makes_every_node_bootstrap_then_is_refused(make, tmp_path):
+    """Each node would bootstrap a cluster of its own."""
+    (tmp_path / "kv.toml").write_text("primary = true")
+
+    with pytest.raises(ConfigError, match=r"remove `primary` from .*kv\.toml"):
+        make(server_args=["--config", str(tmp_path / "kv.toml")])
+
+
+@pytest.mark.cluster
+def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
+    """A restart without them would silently change the cluster."""
+    cluster = make(nodes=1)
+    done = run("--action", "start", *cluster.layout_args, "--", "--replication", "async")
+    assert done.stdout.splitlines()[0] == (
+        "Starting KV Store Cluster (1 node: 1 primary + 0 secondary)..."
+    )
+    assert done.stdout.splitlines()[-1] == "Flags of all nodes: --replication=async"
+    [argv] = cluster.argv("node1")
+    assert argv[-2:] == ["--replication=async", "--primary"]
+    # With its own address alone it joins no other cluster.
+    assert f"--join=127.0.0.1:{cluster.base_port}" in argv
+
+    def flags_of_next_start(*more: str) -> list[str]:
+        cluster.end()
+        assert run("--action", "start", "--data-dir", cluster.data_dir, *more).returncode == 0
+        own = ("--node-id", "--port", "--peer-port", "--data-dir", "--join")
+        return [arg for arg in cluster.argv("node1")[-1] if not arg.startswith(own)]
+
+    assert flags_of_next_start() == ["--replication=async"]
+    assert cluster.status().healthy
+    cluster.kill_node("node1")
+    cluster.start_node("node1")
+    assert cluster.argv("node1")[-1][-1] == "--replication=async"
+    assert flags_of_next_start("--", "--fsync", "no") == ["--replication=async", "--fsync=no"]
+    assert flags_of_next_start("--", "--replication=") == ["--fsync=no"]
+    assert flags_of_next_start("--") == []
+    assert flags_of_next_start() == []
+
+
+@pytest.mark.cluster
+def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
+    """They would reach none of the nodes, or only those that were down."""
+    cluster = make(server_args=["--fsync", "no"])
+    cluster.begin()
+    other = make(nodes=None, server_args=["--backup-every", "6h"])
+    hint = r"other flags \(--fsync=no\).*cluster_manager.py restart -- --backup-every 6h$"
+
+    for act in (other.begin, lambda: other.add("node4"), other.monitor):
+        with pytest.raises(ManagerError, match=hint):
+            act()
+    cluster.kill_node("node2")
+    with pytest.raises(ManagerError, match=hint):
+        make(nodes=4, server_args=["--backup-every", "6h"]).begin()
+
+    assert cluster.recorded()["server_args"] == ["--fsync=no"]
+    assert list(cluster.recorded()["nodes"]) == ["node1", "node2", "node3"]
+    assert make(nodes=None, server_args=["--fsync=no"]).begin()[-2:] == [
+        "Cluster started successfully!",
+        "Flags of all nodes: --fsync=no",
+    ]
+    other.restart(other.output_lines.append)
+    assert other.output_lines[-1] == "Flags of all nodes: --fsync=no --backup-every=6h"
+
+
+def test_server_flags_when_a_file_is_missing_then_nothing_is_stopped_or_started(make):
+    """Otherwise a restart would take a node down that can't come back."""
+    cluster = make(nodes=1, server_args=["--password-file", "missing"])
+
+    with pytest.raises(ConfigError, match=r"--password-file: can't read .*/missing: No such"):
+        cluster.begin()
+
+    assert cluster.argv("node1") == []
+
+
+def test_status_when_a_node_still_waits_for_a_cluster_then_names_none(make, monkeypatch):
+    """It was started by hand, and belongs to no cluster yet."""
+    cluster = make(nodes=1)
+    waiting = replace(cluster.status().nodes[0], role="LEARNER", managed=True)
+    monkeypatch.setattr(cluster, "_status_locked", lambda: summarize([waiting], None, ()))
+
+    assert cluster.status().stranger == ""
+
+
+@pytest.mark.cluster
+def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp_path: Path):
+    """With a mistyped directory, the ports of a running cluster look like its own."""
+    cluster = make(nodes=1)
+    cluster.begin()
+    other = tmp_path / "other"
+    other.mkdir()
+    shape = ("--nodes", 1, "--base-port", cluster.base_port, "--data-dir", other)
+
+    status = run("--action", "status", *shape)
+    remove = run("--action", "remove", "--node-id", "node1", *shape)
+    start = run("--action", "start", *shape)
+    # This one finds the processes even if the cluster has other ports.
+    stop = run("--action", "stop", "--base-port", find_free_ports(1)[0], "--data-dir", other)
+
+    output = " ".join(status.stdout.split())
+    assert f"There is no cluster in {other}. " in output
+    assert f"to cluster {cluster.cluster_id()}, with its data in {cluster.data_dir}." in output
+    assert "Healthy, but another cluster: node1 is primary" in output
+    assert status.returncode == 0
+    assert f"{cluster.data_dir}. Nothing was removed. Use that --data-dir" in remove.stderr
+    assert f"{cluster.data_dir}. Nothing was started. Use that --data-dir" in start.stderr
+    assert stop.returncode == 1
+    assert f"no node runs in {other}" in stop.stderr
+    assert f"pid {cluster._processes.find(cluster.node('node1')).pid} (" in stop.stderr
+    assert cluster.running() == ["node1"]
+
+
+@pytest.mark.cluster
+def test_start_when_nobody_reads_what_it_says_then_it_goes_on(make):
+    """``--action start | head -1`` does not interrupt the start."""
+    cluster = make(nodes=1)
+    reader, writer = os.pipe()
+    os.close(reader)
+
+    done = subprocess.run(
+        command("--action", "start", *cluster.layout_args),
+        stdout=writer,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
+    os.close(writer)
+
+    assert done.returncode == 0
+    assert cluster.running() == ["node1"]
+
+
+def test_free_ports_when_asked_then_gives_a_range_with_space_for_peer_ports():
+    """All are below the ports that the kernel gives to outgoing connections."""
+    ports = find_free_ports(5)
+
+    assert ports == list(range(ports[0], ports[0] + 5))
+    assert ports[0] >= 10_000
+    assert ports[-1] + PEER_PORT_OFFSET < 32_768

@@ -1,0 +1,224 @@
+"""Request tracking on a simulated server: the node's own ``raft/requests/tracker.py``, and stubs.
+
+Plain clients have no session, so nothing but the servers sees to it that a write is done once. They
+ask any server. It hands the writes to the leader, and answers from its own state.
+
+Rule: proposals, questions and their answers travel like all messages here. They are lost, late and
+doubled, and overtake each other. One of a connection that has ended may still come.
+
+Used by ``tests/simulated/consensus/cluster.py``, ``tests/simulated/consensus/service.py`` and
+``tests/simulated/consensus/pipelines.py``.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from kvstore.protocol.replies import Argv
+from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, with_timestamp
+from kvstore.state.internal_entries import purge_request
+from kvstore.version import CHUNKS_LEVEL, FORWARDING_LEVEL
+from raft.core.chunks import ChunkAssembler, ChunkOutcome
+from raft.core.entries import Entry
+from raft.core.membership import MemberId
+from raft.core.messages import (
+    FIRST_VERSION,
+    CommitSubscription,
+    DiskSpace,
+    Message,
+    PeerVersion,
+    Proposal,
+    ProposalReply,
+    ReadIndexReply,
+)
+from raft.core.ready import Role
+from raft.requests.pending import PendingRequest
+from raft.requests.tracker import RequestTracker
+from raft.util.clock import Clock
+
+if TYPE_CHECKING:
+    from tests.simulated.consensus.cluster import SimCluster, SimServer
+
+# A tick of the simulation is as long as ten of a node.
+NODE_TICKS = 10
+
+
+class SimLinks:
+    """The links of a server, as its callers need them."""
+
+    def __init__(self, cluster: SimCluster, server: SimServer) -> None:
+        self._cluster = cluster
+        self._server = server
+
+    def put(self, messages: Iterable[Message]) -> None:
+        """Send these."""
+        for message in messages:
+            self._cluster.counts[f"sent: {type(message).__name__}"] += 1
+            self._cluster.send(self._server, message)
+
+    def version_of(self, member_id: MemberId) -> PeerVersion:
+        """The first version for one that has not said."""
+        peer = self._server.met.get(member_id)
+        return peer.program.program if peer else FIRST_VERSION
+
+
+class SimMachine:
+    """The state machine of a server, as its callers need it."""
+
+    stamped = staticmethod(with_timestamp)
+
+    def __init__(self, server: SimServer) -> None:
+        self._server = server
+
+    @staticmethod
+    def stamp(now_ms: int) -> bytes:
+        return encode_payload(now_ms, purge_request(()))
+
+    @staticmethod
+    def is_urgent(command: bytes) -> bool:
+        return False
+
+    @property
+    def protocol(self) -> int:
+        return min(self._server.store.cluster_level.level, CHUNKS_LEVEL)
+
+    @property
+    def parts(self) -> ChunkAssembler:
+        return self._server.store.parts
+
+
+class SimRequestTracker:
+    """The pending requests of one run of a server."""
+
+    def __init__(self, cluster: SimCluster, server: SimServer) -> None:
+        self._cluster = cluster
+        self._server = server
+        self._calls: deque[Callable[[], object]] = deque()
+        self.full_until = 0.0  # the disk has no space for writes
+        self.boot = cluster.rng.getrandbits(64)
+        needed: dict[str, Any] = {
+            "config": SimpleNamespace(
+                async_replication=False,
+                refuse_when_stalled=True,
+                election_timeout_max_s=cluster.config.election_ticks_max,
+            ),
+            "machine": SimMachine(server),
+            "links": SimLinks(cluster, server),
+            "applier": server,
+            "disk_health": SimpleNamespace(write_rejection=_disk_alarm),
+        }
+        self.node = RequestTracker(
+            core=server.core,
+            cluster_clock=server.cluster_clock,
+            lease=server.lease,
+            hash_check=server.hash_check,
+            boot_id=f"{self.boot:016x}",
+            callbacks=self._calls,
+            wake=lambda: None,
+            clock=Clock(lambda: cluster.now),
+            **needed,
+        )
+
+    # ---- What they want ----
+
+    @property
+    def may_write(self) -> bool:
+        """Whether this server takes writes though another leads: all members have to know marks."""
+        server = self._server
+        return bool(FORWARDING_LEVEL <= server.store.cluster_level.level == server.program.level)
+
+    def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
+        """Have these done, each as an entry. Raises RaftError: then none was, or will be."""
+        level = self._server.store.cluster_level.level
+        self.propose(
+            lambda now_ms: [encode_batch(now_ms, [(NO_ENVELOPE, a)], level) for a in commands],
+            on_done,
+        )
+
+    def propose(
+        self, encode: Callable[[int], list[bytes]], on_done: Callable[[PendingRequest], None]
+    ) -> None:
+        """Propose the payloads that ``encode`` makes for a timestamp. Raises like ``write``."""
+        server, clock = self._server, self._server.cluster_clock
+        knows_time = server.core.role is Role.LEADER and clock.is_synchronized
+        payloads = encode(clock.now_ms() if knows_time else 0)
+        self._cluster.ledger.on_written(payloads)
+        pending = self._pending(on_done, payloads, needs_timestamp=not knows_time)
+        pending.preserve_order = self._cluster.chance(self._cluster.habits.preserve_order)
+        self.node.write(pending)
+
+    def read(self, on_done: Callable[[PendingRequest], None], *, needs_timestamp: bool) -> None:
+        """See ``RaftNode.read_later``."""
+        self.node.start_linearizable_read(
+            self._pending(on_done, (), needs_timestamp=needs_timestamp)
+        )
+
+    def _pending(
+        self,
+        on_done: Callable[[PendingRequest], None],
+        payloads: Sequence[bytes],
+        *,
+        needs_timestamp: bool,
+    ) -> PendingRequest:
+        core = self._server.core
+        deadline = self._cluster.now + 2 * core.config.election_ticks_max
+        return PendingRequest(
+            core.term,
+            deadline,
+            on_done,
+            payloads,
+            forward_to_leader=True,
+            needs_timestamp=needs_timestamp,
+        )
+
+    # ---- What the driver does ----
+
+    def move(self) -> None:
+        """Send what is due."""
+        if not self._cluster.chance(self._cluster.fault_rates.late):
+            self.node.flush_writes()
+        if (question := self.node.read_index_client.next_request()) is not None:
+            self._cluster.send(self._server, question)
+
+    def on_message(
+        self, message: ReadIndexReply | Proposal | ProposalReply | CommitSubscription
+    ) -> None:
+        """Another server has something to say about reads or writes."""
+        match message:
+            case ReadIndexReply():
+                self.node.on_read_index_reply(message)
+            case Proposal():
+                self.node.proposals.append(message)
+            case ProposalReply():
+                self.node.on_proposal_reply(message)
+            case CommitSubscription():
+                self._server.core.leadership.subscribe(message)
+
+    def answer(self) -> None:
+        """Notify the callers whose requests have finished."""
+        self.node.complete_ready_reads()
+        while self._calls:
+            self._calls.popleft()()
+
+    def on_applied(self, entry: Entry, result: object) -> None:
+        """The server has applied an entry. The result of a command is its index, and what it came to."""
+        writes = self.node.writes
+        waiting_bytes = writes.queued_bytes
+        self.node.on_applied([entry], [result])
+        if isinstance(result, ChunkOutcome):
+            self._cluster.counts[f"parts: {result.name}"] += 1
+        self._cluster.counts["writes for the next leader"] += writes.queued_bytes > waiting_bytes
+
+    def tick(self) -> None:
+        """Time has passed."""
+        self.node.disk_space = (
+            DiskSpace.NONE if self._cluster.now < self.full_until else DiskSpace.PLENTY
+        )
+        self.node.tick(NODE_TICKS, self._cluster.now)
+
+
+def _disk_alarm(disk_space: DiskSpace) -> str:
+    return "the disk is full" if disk_space is DiskSpace.NONE else ""

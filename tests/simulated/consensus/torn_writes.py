@@ -1,0 +1,69 @@
+"""The remains of a write to the log after a power cut.
+
+The bytes are those that ``raft/storage/wal.py`` would write. They are torn at random, and then the
+log's own reader reads them, as it does after a real crash. So nothing here knows what a record
+looks like.
+
+Used by ``tests/simulated/consensus/cluster.py``. ``tests/cluster/crash_points/power_loss.py`` does the same to real
+nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import tempfile
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+
+from raft.core.entries import Entry, HardState, encode_entries
+from raft.storage.wal_format import (
+    SECTOR_BYTES,
+    SEGMENT_HEADER_BYTES,
+    TornRecordError,
+    decode_payload,
+    encode_record,
+    next_record_offset,
+    scan_records,
+)
+
+Written = tuple[HardState | None, Sequence[Entry]]
+
+
+def is_torn(write: Written, rng: random.Random) -> bool:
+    """Tear a write at random. Returns False if the reader still finds it whole.
+
+    Raises CorruptLogError if the reader takes what is left for damage, which would stop a node.
+    """
+    earlier = encode_record(None, rng.randbytes(rng.randint(1, 2 * SECTOR_BYTES)))
+    start = next_record_offset(SEGMENT_HEADER_BYTES + len(earlier))
+    record = encode_record(write[0], encode_entries(write[1]))
+    end = start + len(record)
+    with tempfile.TemporaryFile() as file:
+        fd = file.fileno()
+        os.ftruncate(fd, end + rng.choice((0, SECTOR_BYTES)))  # zeros, as before the write
+        os.pwrite(fd, earlier, SEGMENT_HEADER_BYTES)
+        for sector_start, sector_end in _arrived(start, end, rng):
+            os.pwrite(fd, record[sector_start - start : sector_end - start], sector_start)
+        if rng.random() < 0.5:  # the write made the file longer, but the new length may be lost
+            os.ftruncate(fd, rng.randint(start, end))
+        try:
+            _, *found = scan_records(Path("torn"), fd, os.fstat(fd).st_size)
+        except TornRecordError:
+            return True
+    if not found:
+        return True
+    ((_, _, kind, payload),) = found
+    hard_state, entries = decode_payload(kind, payload)
+    assert (hard_state, entries) == (write[0], [*write[1]]), "what is found was never written"
+    return False
+
+
+def _arrived(start: int, end: int, rng: random.Random) -> list[tuple[int, int]]:
+    """Draw which sectors between ``start`` and ``end`` have reached the disk."""
+    borders = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES), end]
+    sectors = list(pairwise(borders))
+    if rng.random() < 0.5:  # those up to some place
+        return sectors[: rng.randrange(len(sectors) + 1)]
+    return [sector for sector in sectors if rng.random() < 0.5]

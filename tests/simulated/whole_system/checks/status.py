@@ -1,0 +1,142 @@
+"""True status (G15): while a promise does not hold, the node that is asked names a problem."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from tests.simulated.whole_system.cluster import Node, poll_until
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.faults.identities import RESTORE
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.scheduler import EPOCH_S
+from tests.simulated.whole_system.site import Site
+
+PAUSE_S = 3.0
+UNNOTICED_S_MAX = 20.0  # an idle cluster takes an election timeout to miss a node
+CLOCK_KEY = "clock"
+# A node with one of these problems can't tell which other nodes run.
+_ISOLATED = {"NO_MAJORITY", "NOT_JOINED", "NODE_EMPTY", "REMOVED"}
+_NOT_SERVING = _ISOLATED | {"NOT_SERVING", "STRANDED", "CATCHING_UP", "DISK_STUCK", "LINK_CUT"}
+# The problems that explain each way in which a write can fail.
+_EXPLANATIONS = {
+    "OOM": {"MEMORY_FULL"},
+    "NOSPACE": {"DISK_FULL", "DISK_STUCK"},
+    "TimeoutError": _NOT_SERVING | {"PAUSED", "DISK_SLOW", "NODE_SLOW", "SATURATED"},
+}
+# These faults cost a node its archived log, or misdate backups. A restore needs a later backup.
+_BREAK_THE_ARCHIVE = "lost-files", "removal", "wrong-clock", RESTORE
+
+
+class StatusMonitor:
+    """Asks each node for its status every few seconds, and compares that with what it sees."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self.is_running = True
+        self._clock_values: list[tuple[float, float]] = []  # each write: its beginning and its end
+        for node in site.cluster.data_nodes:
+            threading.Thread(target=self._watch, args=(node,), daemon=True).start()
+
+    def _watch(self, node: Node) -> None:
+        wrong_since_s = math.inf
+        while time.sleep(PAUSE_S) or self.is_running:
+            self._site.active.wait()
+            broken = ""
+            with suppress(OSError):  # a node that gives no status promises nothing
+                broken = self._find_unnamed_problem(node)
+            wrong_since_s = min(wrong_since_s, history.now_s) if broken else math.inf
+            if history.now_s - wrong_since_s > UNNOTICED_S_MAX:
+                history.fail(
+                    "status",
+                    f"for {UNNOTICED_S_MAX:g} s {node} has not named this problem: {broken}",
+                )
+                return
+
+    def _find_unnamed_problem(self, node: Node) -> str:
+        problems, refusal = node.status()["problems"], self._write_clock(node)
+        codes = {each["code"] for each in problems}
+        missed = {name for p in problems if p["code"] == "NODE_DOWN" for name in p["nodes"]}
+        for other in self._site.cluster.nodes:
+            is_gone = not other.is_running or other.program.is_frozen
+            is_named = other.name in missed or codes & _ISOLATED
+            if is_gone and not is_named and other is not node and "--learner" not in other.flags:
+                return f"{other} is down"
+        if refusal and not codes & _EXPLANATIONS.get(refusal.split()[0], _NOT_SERVING):
+            return f"a write there gets {refusal}"
+        return ""
+
+    def _write_clock(self, node: Node) -> str:
+        """Append the time to a list. Returns why that has failed, if it has."""
+        began_s = history.now_s
+        try:
+            with node.connect(PAUSE_S) as connection:
+                reply = connection.call("RPUSH", CLOCK_KEY, began_s)
+        except OSError as error:
+            return f"{type(error).__name__} {error}"
+        if isinstance(reply, Error):
+            return "" if reply.code == "MOVED" else reply
+        # Unlike the applications, this monitor still writes after the backup for a restore.
+        if RESTORE not in self._site.trouble.name_faults(began_s):
+            self._clock_values.append((began_s, history.now_s))
+        return ""
+
+    def check_backups(self) -> None:
+        """A backup is recent. Unless a problem says why not, a past moment can be restored."""
+        setup, cluster = self._site.setup, self._site.cluster
+        if not setup.backup_every_s:
+            return
+        breaks = [each for each in self._site.trouble.incidents if each.name in _BREAK_THE_ARCHIVE]
+        since_s = breaks[-1].ended_s if breaks else 0.0
+        age_s_max = 2 * setup.backup_every_s + UNNOTICED_S_MAX
+
+        def list_times_s() -> list[float]:
+            times_s = (path.stat().st_mtime - EPOCH_S for path in self._site.list_backups())
+            return [each for each in times_s if since_s < each <= history.now_s]
+
+        times_s = poll_until(list_times_s, since_s + age_s_max - history.now_s, 1) or []
+        codes = {each["code"] for node in cluster.data_nodes for each in node.status()["problems"]}
+        if history.now_s - max(times_s, default=-math.inf) > age_s_max:
+            history.fail("backups", f"those of {times_s} s are old; the problems: {sorted(codes)}")
+        elif "LOG_ARCHIVE_SHORT" not in codes:
+            promised_s = history.now_s - setup.backup_every_s * (setup.backup_keep - 1)
+            moment_s = max(min(times_s), promised_s) + 3
+            time.sleep(max(0.0, moment_s + 1 - history.now_s))
+            self._write_clock(cluster.primary())
+            self._check_restore(moment_s)
+
+    def _check_restore(self, moment_s: float) -> None:
+        """Put the key with the times back as it was, and compare it with the writes around that moment."""
+        cluster = self._site.cluster
+        sources = [
+            path
+            for node in cluster.data_nodes
+            for path in (node.data_dir, node.disk.path / "backups")
+        ]
+        at = datetime.fromtimestamp(EPOCH_S + moment_s, UTC).isoformat(timespec="milliseconds")
+        directories = ",".join(str(path) for path in sources if path.exists())
+        result = cluster.run_tool("restore", "--at", at, "--keys", CLOCK_KEY, "--from", directories)
+        if result.status:
+            text = (
+                " ".join(result.output.split())
+                + f" (disks of {self._site.setup.disk_bytes >> 20} MiB)"
+            )
+            history.fail(
+                "status", f"no problem is named, but {moment_s:.0f} s can't be restored: {text}"
+            )
+            return
+        restored = {float(each) for each in cluster.primary().call("LRANGE", CLOCK_KEY, 0, -1)}
+        lost = [
+            began_s
+            for began_s, ended_s in self._clock_values
+            if ended_s < moment_s - 0.5 and began_s not in restored
+        ]
+        # A key that did not exist at that moment is left as it is.
+        existed = any(ended_s < moment_s - 0.5 for _, ended_s in self._clock_values)
+        late = [began_s for began_s in restored if existed and began_s > moment_s + 0.5]
+        if lost or late:
+            text = f"the restore of {moment_s:.3f} s lacks the writes of {lost[:3]}"
+            history.fail("durability", f"{text}, and has those of {late[:3]}")

@@ -1,0 +1,279 @@
+"""The ways in which an application reaches the cluster, and redis-py clients that take them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import Enum, StrEnum
+from random import Random
+from typing import NamedTuple
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+from redis.sentinel import Sentinel
+
+import kvstore.redis
+from kvstore import KVStoreClient
+from kvstore.client.login import Login
+from kvstore.redis.errors import NoNodeError, OutcomeUnknownError, ReplyLostError
+from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Node
+from tests.simulated.whole_system.connections import Address, Connection
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.scheduler import Machine
+from tests.simulated.whole_system.limits import (
+    Harm,
+    Limit,
+)
+from tests.simulated.whole_system.site import Site
+from tests.simulated.whole_system.trouble import Excuse
+
+
+class Route(StrEnum):
+    NODE = "at a node"
+    SENTINEL = "by Sentinel"
+    PROXY = "through kv-proxy"
+    LIBRARY = "with kvstore.redis"
+
+    @property
+    def hides_failures(self) -> bool:
+        return self in (Route.PROXY, Route.LIBRARY)
+
+
+class Outcome(Enum):
+    DONE, REFUSED, UNKNOWN = range(3)
+
+
+class Answer(NamedTuple):
+    outcome: Outcome
+    value: object  # the reply, or the exception
+
+    @property
+    def is_done(self) -> bool:
+        return self.outcome is Outcome.DONE
+
+
+class _RecordingSentinel(Sentinel):
+    """Appends each master that it is told to a list."""
+
+    def __init__(self, masters: list[Address], *args, **options) -> None:
+        super().__init__(*args, **options)
+        self._masters = masters
+
+    def discover_master(self, service_name: str) -> Address:
+        self._masters.append(super().discover_master(service_name))
+        return self._masters[-1]
+
+
+class Client:
+    """One application's connection, with its settings. After an error it connects again, at any node."""
+
+    def __init__(
+        self, site: Site, rng: Random, machine: Machine, route: Route, timeout_s: float | None
+    ) -> None:
+        self.site, self.route, self.timeout_s, self._rng = site, route, timeout_s, rng
+        self.protocol, self.has_keepalive = rng.choice((2, 3)), rng.random() < 0.3
+        self.machine = machine
+        self.node: Node | None = None  # for Route.NODE
+        self._masters: list[Address] = []  # that Sentinel has named since its last successful call
+        self._redis: redis.Redis | None = None
+        self._nodes: list[Node] = []  # those that it could use when it opened that
+        self._login = site.users.login
+        self.has_called = False
+        self.heard_s = 0.0  # when a listener has last got what was due to it
+        self._used_s = history.now_s  # when its last call began
+
+    def __str__(self) -> str:
+        text = f"at {self.node}" if self.node else str(self.route)
+        if self.route is Route.PROXY and self.site.setup.is_balanced:
+            text += " and a balancer"
+        return f"{text} (timeout {self.timeout_s:g} s)" if self.timeout_s else text
+
+    @property
+    def has_old_login(self) -> bool:
+        """Whether the operator has changed the password since it connected. A move then closes it."""
+        return self._login != self.site.users.login
+
+    def copy_settings(self) -> Client:
+        """A client like this one that has never been used."""
+        fresh = Client(self.site, self._rng, self.machine, self.route, self.timeout_s)
+        fresh.protocol = self.protocol
+        return fresh
+
+    def is_at(self, node: Node) -> bool:
+        """Whether this is a plain client of the node. One that has not found a master yet may be any node's."""
+        if self.route is Route.SENTINEL:
+            return node.address in self._masters or not self._masters
+        return self.node is node
+
+    def at_node(self, node: Node) -> Client:
+        """A plain client on the same machine, by which to judge a connection to that node."""
+        plain = Client(self.site, Random(0), self.machine, Route.NODE, self.timeout_s)
+        plain.node, plain._login = node, self._login
+        return plain
+
+    def _pick_address(self) -> tuple[str, int]:
+        if self.route is Route.PROXY:
+            return PROXY_ADDRESS
+        self.node = self._rng.choice(self._list_own(self.site.cluster.data_nodes))
+        return self.node.address
+
+    def _list_own(self, nodes: list[Node]) -> list[Node]:
+        """Those to which it may connect. Only our own clients can tell a node of another cluster."""
+        return [node for node in nodes if self.route.hides_failures or not node.has_stranger]
+
+    def connect_bare(self) -> Connection:
+        """A connection without redis-py, at a node or through the proxy. Raises OSError."""
+        self._login = self.site.users.login
+        connection = Connection(self._pick_address(), self._login, self.timeout_s or 30)
+        connection.sock.settimeout(self.timeout_s)
+        return connection
+
+    def open_redis(self) -> redis.Redis:
+        """A new redis-py client, which gives replies as they came and repeats nothing."""
+        login = self._login = self.site.users.login
+        addresses = [node.address for node in self._list_own(self.site.cluster.nodes)]
+        options = {
+            "username": login.password and login.user,
+            "password": login.password,
+            "protocol": self.protocol,
+            "socket_timeout": self.timeout_s,
+            "socket_keepalive": self.has_keepalive,
+            "retry": Retry(NoBackoff(), 0),
+        }
+        if self.route is Route.LIBRARY:
+            nodes = ",".join(
+                "{}:{}".format(*each) for each in self._rng.sample(addresses, len(addresses))
+            )
+            client = kvstore.redis.Redis.from_url(
+                f"redis://{nodes}/0", discover=self._rng.random() < 0.3, **options
+            )
+        elif self.route is Route.SENTINEL:
+            own = {"retry": Retry(NoBackoff(), 0), "protocol": 2}
+            own |= {"socket_timeout": 1, "socket_connect_timeout": 1}
+            client = _RecordingSentinel(self._masters, addresses, sentinel_kwargs=own).master_for(
+                "mymaster", **options
+            )
+        else:
+            client = redis.Redis(*self._pick_address(), **options)
+        client.response_callbacks.clear()
+        return client
+
+    def open_own_client(self) -> KVStoreClient:
+        user, password = self.site.users.login
+        login = Login(user=user, password=password) if password else Login()
+        return KVStoreClient(self.site.cluster.endpoints.split(","), login=login, timeout_s=30)
+
+    @property
+    def redis(self) -> redis.Redis:
+        nodes = self._list_own(self.site.cluster.nodes)
+        if self._redis is None or self.has_old_login or nodes != self._nodes:
+            self._redis, self._nodes = self.open_redis(), nodes
+        return self._redis
+
+    def call(self, *args: object, may_block: bool = False) -> Answer:
+        return self.pipeline([args], may_block=may_block)[0]
+
+    def pipeline(
+        self, commands: Sequence[Sequence], *, is_transaction: bool = False, may_block: bool = False
+    ) -> list[Answer]:
+        """Send the commands at once. An error or a delay that no fault excuses is a failure."""
+        began_s, self.has_called = history.now_s, True
+        try:
+            if len(commands) == 1 and not is_transaction:
+                replies = [self.redis.execute_command(*commands[0])]
+            else:
+                pipeline = self.redis.pipeline(transaction=is_transaction)
+                for args in commands:
+                    pipeline.execute_command(*args)
+                replies = pipeline.execute(raise_on_error=False)
+        except redis.RedisError as error:
+            replies = [error] * len(commands)
+        is_whole = len(commands) == 1 or is_transaction
+        answers = [Answer(_outcome_of(reply, is_whole=is_whole), reply) for reply in replies]
+        errors = [answer.value for answer in answers if not answer.is_done]
+        self.count_call(began_s)
+        for error in {str(each): each for each in errors}.values():
+            self.check_error(commands[0][0], error, began_s, self._used_s)
+        if not may_block:
+            self.check_wait(commands[0][0], began_s)
+        self._used_s = began_s
+        if not errors:
+            del self._masters[:-1]
+        elif self.route is Route.NODE:
+            self._redis.close()
+            self._redis = None
+        return answers
+
+    # ---- What is excused. A span of time ends now, unless it has an end ----
+
+    def list_excuses(self, since_s: float, until_s: float = math.inf) -> list[Excuse]:
+        excuses = self.site.trouble.list_excuses(since_s, until_s)
+        if self.has_old_login:
+            excuses.append(Excuse(Limit.OLD_PASSWORD, harms=Harm.ERROR | Harm.CLOSE))
+        return [each for each in excuses if each.reaches(self)]
+
+    def may_suffer(self, harms: Harm, since_s: float, until_s: float = math.inf) -> bool:
+        """Whether one of these harms is excused."""
+        return any(each.harms & harms for each in self.list_excuses(since_s, until_s))
+
+    def may_get_error(self, error: object, since_s: float) -> bool:
+        text = f"{type(error).__name__}: {error}"
+        return any(each.allows_error(text) for each in self.list_excuses(since_s))
+
+    def find_deadline_s(self, began_s: float) -> float:
+        """When a request must have its reply, by the faults that it has met so far."""
+        excuses = self.list_excuses(began_s)
+        held_until_s = [each.ended_s for each in excuses if Harm.HOLD in each.harms]
+        by_length = sorted(excuses, key=lambda each: each.wait_s)
+        waits_s = {(each.incident, each.limit): each.wait_s for each in by_length}
+        return max([began_s, *held_until_s]) + self.site.setup.request_s_max + sum(waits_s.values())
+
+    def count_call(self, began_s: float) -> None:
+        """Count a call as excused if it was allowed to fail, or as held if it only had no deadline."""
+        if self.may_suffer(Harm.ERROR, began_s):
+            history.call_counts["excused"] += 1
+        else:
+            history.call_counts["held" if self.may_suffer(Harm.HOLD, began_s) else "strict"] += 1
+
+    def check_wait(self, what: object, began_s: float) -> None:
+        """Report a request that has waited for longer than is excused."""
+        if history.now_s > (deadline_s := self.find_deadline_s(began_s)):
+            took_s, allowed_s = history.now_s - began_s, deadline_s - began_s
+            text = f"{what} {self} has waited {took_s:.2f} s, and may wait {allowed_s:.2f} s"
+            self.report("wait", text, began_s)
+
+    def check_error(self, what: object, error: object, began_s: float, used_s: float) -> None:
+        """Report an error that is not excused. The client's own timeout counts as a wait.
+
+        A connection finds out only at its next use that it was closed. ``used_s`` is its last use.
+        """
+        text = f"{what} {self} raised {type(error).__name__}: {error}"
+        history.note(text, 1)
+        is_close = isinstance(error, OSError | redis.ConnectionError | redis.TimeoutError)
+        if self.may_get_error(error, used_s if is_close else began_s):
+            return
+        if isinstance(error, TimeoutError | redis.TimeoutError):
+            self.check_wait(what, began_s)
+        else:
+            self.report("availability", text, began_s)
+
+    def report(self, check: str, text: str, since_s: float) -> None:
+        """Record a failure of this client, with the faults and the limits that it has met since then."""
+        limits = ", ".join(dict.fromkeys(each.limit.name for each in self.list_excuses(since_s)))
+        faults = self.site.trouble.name_faults(since_s)
+        history.fail(check, f"{text} (during: {faults}; limits: {limits or 'none'})")
+
+
+def _outcome_of(reply: object, *, is_whole: bool) -> Outcome:
+    """What a reply or an exception says. One for a whole pipeline may come after some of its writes."""
+    if not isinstance(reply, Exception):
+        return Outcome.DONE
+    if isinstance(reply, OutcomeUnknownError | ReplyLostError) or str(reply).startswith("UNKNOWN"):
+        return Outcome.UNKNOWN
+    if isinstance(reply, redis.ResponseError):
+        return Outcome.UNKNOWN if "caused error: UNKNOWN" in str(reply) else Outcome.REFUSED
+    is_definite = isinstance(reply, NoNodeError) or (
+        is_whole and isinstance(reply, redis.BusyLoadingError)
+    )
+    return Outcome.REFUSED if is_definite else Outcome.UNKNOWN

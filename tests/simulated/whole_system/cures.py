@@ -1,0 +1,215 @@
+"""The operator: asks ``kv-cluster status``, and follows the cure that it prints for each problem (G15).
+
+The operator knows nothing of the faults. A cure is followed only if its printed text still says
+what is done here. Unasked, the operator only brings back a removed node's machine, and deletes
+what is left of a flood of data once the cluster has recovered.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from tests.simulated.whole_system.cluster import LARGE_DISK_BYTES, Node, poll_until
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.faults.storage import FLOOD_PREFIX
+from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.setups import Setup
+from tests.simulated.whole_system.site import Site
+
+EXIT_REMOVED = 79
+RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
+SERVED_WITHIN_S = 30.0  # after the operator's last step
+FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
+# These last while a disk is smaller than docs/MACHINES.md asks for.
+SMALL_DISK_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT", "BACKUPS_FEW"
+# While these last, the cluster serves and tolerates a failure as usual. They must end by themselves.
+FADING_PROBLEMS = ("DISK_SLOW", "NODE_SLOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
+FADING_PROBLEMS += ("MEMORY_LOW", "PREFERRED_PRIMARY", "SATURATED")
+
+
+def list_standing_problems(setup: Setup) -> tuple[str, ...]:
+    """The problems that describe the setup's hardware, and not a fault."""
+    return SMALL_DISK_PROBLEMS if setup.disk_bytes < LARGE_DISK_BYTES else ()
+
+
+class Operator:
+    def __init__(self, site: Site) -> None:
+        self._site, self._cluster = site, site.cluster
+        self._problems: list[dict] = []
+        self._acted_s = 0.0
+        # For each problem: words of its printed cure, and what they tell the operator to do.
+        self._cures: dict[str, tuple[str, Callable[[dict], None]]] = {
+            "NODE_DOWN": ("start it", self._start_named_nodes),
+            "LEARNER_AWAY": ("If it is permanently gone", self._start_named_nodes),  # it is not
+            "NO_MAJORITY": ("Bring back the missing nodes", self._start_missing_nodes),
+            "STRANDED": ("Bring back the node", self._start_missing_nodes),
+            "REMOVED": ("rebuild it", self._rebuild_named_nodes),
+            "LOST_ENTRIES": ("Rebuild the node", self._rebuild_named_nodes),
+            "PAUSED": ("CLIENT UNPAUSE", self._unpause),
+            "DISK_FULL": ("Delete keys", self._delete_keys),
+            "MEMORY_FULL": ("Delete keys", self._delete_keys),
+            "SAVE_FAILS": ("Free space on its disk", self._enlarge_disks),
+            "DISK_STUCK": ("Free space on that disk", self._enlarge_disks),
+            "PASSWORDS_DIFFER": ("same password file", self._copy_users_file),
+            "ACL_FILE": ("kv-cluster import FILE", self._import_users_file),
+            "LOGIN_REFUSED": ("KV_PASSWORD_FILE", self._find_login),
+        }
+
+    def recover(self, name_unserved: Callable[[], str], ignored: tuple[str, ...]) -> None:
+        """Follow cures until no problem but the ignored ones is left, and all workloads are served."""
+        began_s = self._acted_s = history.now_s
+        while True:
+            self._follow_cures(ignored)
+            unserved = name_unserved()
+            left = [f"{each['code']}: {each['text']}" for each in self._problems[:2]]
+            if not (left := [*filter(None, [unserved]), *left] or self._list_unready()):
+                break
+            is_overdue = unserved and history.now_s - self._acted_s > SERVED_WITHIN_S
+            if is_overdue or history.now_s - began_s > RECOVERY_S_MAX:
+                waited_s = history.now_s - began_s
+                history.abort("recovery", f"{waited_s:.0f} s after the faults: {'; '.join(left)}")
+            time.sleep(self._site.setup.shorten(2, 0.7))
+        self._delete_rest_of_flood()
+        self._site.damaged_nodes.clear()
+
+    def _follow_cures(self, ignored: tuple[str, ...]) -> None:
+        status = json.loads(self._cluster.run_tool("status", "--json").output)
+        self._problems = [each for each in status["problems"] if each["code"] not in ignored]
+        for problem in self._problems:
+            words, cure = self._cures.get(problem["code"], ("", None))
+            if cure is not None and words in problem["cure"]:
+                with suppress(OSError):
+                    cure(problem)
+        # Nobody misses a node that the cluster has removed, but its machine is still there.
+        self._start(
+            [node for node in self._cluster.nodes if node.program.returncode == EXIT_REMOVED]
+        )
+
+    def _list_unready(self) -> list[str]:
+        found = []
+        for node in self._cluster.nodes:
+            try:
+                reason = node.status()["unready_reason"]
+            except OSError as error:
+                reason = repr(error)
+            found += [f"no problem is named, but {node} is not ready: {reason}"] * bool(reason)
+        return found
+
+    def _act(self, text: str) -> None:
+        history.note(f"the operator {text}")
+        self._acted_s = history.now_s
+
+    def _call(self, *args: object):
+        return (self._cluster.find_primary() or self._cluster.data_nodes[0]).call(*args)
+
+    # ---- The cures ----
+
+    def _start_named_nodes(self, problem: dict) -> None:
+        """If no node answers, ``status`` knows only their addresses."""
+        names = problem["nodes"]
+        nodes = self._cluster.nodes
+        self._start(
+            [each for each in nodes if each.name in names or "{}:{}".format(*each.address) in names]
+        )
+
+    def _start_missing_nodes(self, problem: dict) -> None:
+        self._start(self._cluster.nodes)
+
+    def _start(self, nodes: list[Node]) -> None:
+        """Start those that have stopped, after a look at the end of their logs."""
+        for node in nodes:
+            if node.is_running:
+                continue
+            status, log = node.program.returncode, history.log_of(node.machine.name)
+            if status > 0 and node not in self._site.damaged_nodes:
+                history.abort(
+                    "exit",
+                    f"{node} has exited with {status}: {log[-1]}",
+                )
+            if status == EXIT_REMOVED or (status > 0 and "Rebuild a node" in log[-1]):
+                self._rebuild(node)
+            else:
+                self._act(f"starts {node}")
+                node.start()
+
+    def _rebuild(self, node: Node) -> None:
+        self._act(f"rebuilds {node}")
+        if node.is_running:
+            node.stop(may_fail=True)
+        shutil.rmtree(node.data_dir, ignore_errors=True)
+        node.start()
+
+    def _rebuild_named_nodes(self, problem: dict) -> None:
+        for node in self._cluster.nodes:
+            if node.name in problem["nodes"]:
+                if node not in self._site.damaged_nodes:
+                    history.abort("status", f"{problem['code']} without a cause: {problem['text']}")
+                self._rebuild(node)
+
+    def _unpause(self, problem: dict) -> None:
+        self._act("sends CLIENT UNPAUSE")
+        self._call("CLIENT", "UNPAUSE")
+
+    def _delete_keys(self, problem: dict) -> None:
+        """Delete a third of the keys that may go. That must be enough."""
+        keys = self._call("KEYS", f"{FLOOD_PREFIX}*")
+        if isinstance(keys, Error) or not keys:
+            return
+        if problem["code"] == "DISK_FULL" and self._site.founding_release == "0.9.0":
+            # Its state files can't shrink on a full disk (CHANGELOG, 0.10.0).
+            self._double_disks(self._cluster.nodes)
+        self._act(f"deletes {len(keys) // 3} of {len(keys)} large values")
+        poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
+        if not poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1):
+            codes = " ".join(each["code"] for each in self._cluster.primary().status()["problems"])
+            text = f"deleting a third of the large values does not end {problem['code']}: {codes}"
+            history.abort("cure", text)
+
+    def _enlarge_disks(self, problem: dict) -> None:
+        """Only while the cluster has more data than its disks were made for."""
+        is_refusing = any(each["code"] == "DISK_FULL" for each in self._problems)
+        if is_refusing or not self._call("KEYS", f"{FLOOD_PREFIX}*"):
+            return
+        self._double_disks([each for each in self._cluster.nodes if each.name in problem["nodes"]])
+
+    def _double_disks(self, nodes: list[Node]) -> None:
+        for node in nodes:
+            if node.disk.size_bytes == self._cluster.disk_bytes:
+                self._act(f"doubles the disk of {node}")
+                node.disk.resize(2 * node.disk.size_bytes)
+
+    def _delete_rest_of_flood(self) -> None:
+        if keys := self._call("KEYS", f"{FLOOD_PREFIX}*"):
+            self._call("DEL", *keys)
+            time.sleep(5)
+
+    def _copy_users_file(self, problem: dict) -> None:
+        self._act(f"copies {self._site.users.file_name} to all machines")
+        for node in self._cluster.nodes:
+            self._site.users.copy_file_to(node)
+
+    def _import_users_file(self, problem: dict) -> None:
+        users, node = self._site.users, self._cluster.nodes[0]
+        self._copy_users_file(problem)
+        result = self._cluster.run_tool("import", node.disk.path / users.file_name)
+        self._act(f"imports {users.file_name}: {result.output.strip()}")
+        self._find_login(problem)
+        for name in users.removed_names:
+            if name not in users.rules:
+                self._call("ACL", "DELUSER", name)
+        time.sleep(2)
+
+    def _find_login(self, problem: dict) -> None:
+        """Try the logins that were written down. At each node, one must work."""
+        users = self._site.users
+        for node in self._cluster.data_nodes:
+            if (login := users.find_admin_login(node)) is None:
+                tried = ", or ".join(map(str, users.admin_logins))
+                history.abort(
+                    "login", f"{node} admits no administrator: {tried} ({users.file_name})"
+                )
+            users.adopt_login(self._cluster, login)

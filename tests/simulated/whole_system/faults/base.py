@@ -1,0 +1,49 @@
+"""How a fault is declared. It is a generator: it strikes, yields while it lasts, and removes its cause.
+
+What a fault leaves behind, such as a dead node or a full disk, is for the operator to cure. A fault
+excuses nothing, except what it declares through its ``Strike``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from tests.simulated.whole_system.faults.strike import Strike
+from tests.simulated.whole_system.setups import Setup
+
+BRIEF_S, USUAL_S = (0.2, 1.0, 3.0), (0.3, 2.0, 4.0, 9.0, 25.0)
+
+
+@dataclass(frozen=True)
+class Fault:
+    name: str
+    strike: Callable  # a context manager that takes a ``Strike``
+    weight: float
+    durations_s: tuple[float, ...]
+    needs: Callable[[Setup], object]
+    comes_alone: bool  # it loses a node's data or takes its own time, so no other fault overlaps it
+
+
+FAULTS: list[Fault] = []
+
+
+def fault(
+    weight: float = 1,
+    *,
+    lasts_s: tuple[float, ...] = USUAL_S,
+    needs: Callable[[Setup], object] = lambda setup: True,
+    comes_alone: bool = False,
+) -> Callable:
+    """Add a generator to ``FAULTS``. The weight says how often a seed has it."""
+
+    def declare(strike: Callable[[Strike], Iterator[None]]) -> None:
+        name = strike.__name__.replace("_", "-")
+        FAULTS.append(Fault(name, contextmanager(strike), weight, lasts_s, needs, comes_alone))
+
+    return declare
+
+
+def has_peers(setup: Setup) -> bool:
+    return len(setup.node_flags) > 1

@@ -1,0 +1,149 @@
+"""What has happened in a simulated run: its events, its log lines, and the checks that have failed."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from typing import NamedTuple, NoReturn
+
+from tests.simulated.whole_system.kernel.instrumentation import short_path
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.scheduler import BOOT_S, kernel
+
+SCREEN_LINES = 22
+LINE_CHARS = 150
+# The log lines that belong into a short history, besides warnings and errors.
+_TELLING = re.compile(r"role=LEADER|problem (began|ended)|^moved |snapshot")
+_NEW_PRIMARY = re.compile(r"role=(\w+) term=(\d+) leader=(?!None)")
+# No simulated fault is a reason for these.
+_HALT = re.compile(r"problem began code=(HALTED|STATE_DIFFERS) ")
+
+
+class Event(NamedTuple):
+    time_s: float
+    source: str  # a process
+    text: str
+    rank: int  # 0: a step of the test; 1: what a client saw, or a telling log line; 2: any other
+    is_logged: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.time_s:8.3f} {self.source:10} {self.text}"
+
+
+class Failure(NamedTuple):
+    check: str  # its name, such as "linearizability"
+    text: str
+    time_s: float
+
+    def __str__(self) -> str:
+        return f'check "{self.check}", at {self.time_s:.3f} s: {self.text}'
+
+
+def _new_log_limit() -> logging.Filter:
+    from kvstore.system.log_limit import LogLimit  # not before the simulated kernel is installed
+
+    return LogLimit(lambda: kernel.now_s)
+
+
+class History(logging.Handler):
+    """The one record of a run. It is also the log handler of all simulated processes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.events: list[Event] = []
+        self.failures: list[Failure] = []
+        self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)  # by process
+        self.omitted_lines: list[Event] = []  # by the product's rate limit
+        self.call_counts: Counter[str] = Counter()  # see ``Client.count_call``
+        self._led_terms: dict[int, str] = {}  # by process: the last term whose primary it knew
+        # Called when a node has learned of a term's primary: with its name, and whether it leads itself.
+        self.on_new_primary: Callable[[str, bool], None] = lambda name, leads: None
+        self.is_printed = False  # each event, as it happens
+        self.describe_context: Callable[[], str] = str  # for the end of a failure's text
+        self.last_checks: list[Callable[[], None]] = []  # made also if the run ends early
+        self.end_run: Callable[[], None] = lambda: None
+
+    def createLock(self) -> None:  # noqa: N802
+        self.lock = None  # logging a line must not let another thread run
+
+    def handle(self, record: logging.LogRecord) -> None:
+        text, source = self.format(record), _name_running_process()
+        pid = kernel.task.process.pid if kernel.task else 0
+        if (match := _NEW_PRIMARY.match(text)) and self._led_terms.get(pid) != match[2]:
+            self._led_terms[pid] = match[2]
+            self.on_new_primary(source, match[1] == "LEADER")
+        if not self._limits[pid].filter(record):
+            self.omitted_lines.append(Event(self.now_s, source, text, 2, is_logged=True))
+            return
+        text = self.format(record)  # the limit may have added its count
+        is_telling = record.levelno >= logging.WARNING or _TELLING.search(text)
+        self.note(text, 1 if is_telling else 2, is_logged=True)
+        if record.exc_info or "a thread died" in text:
+            self.fail("crash", short_path(text))
+        elif _HALT.match(text):
+            self.fail("halt", text)
+
+    @property
+    def now_s(self) -> float:
+        """The time since the start of the run. It is the same for all processes."""
+        return kernel.now_s - BOOT_S
+
+    def note(self, text: str, rank: int = 0, *, is_logged: bool = False) -> None:
+        """Record an event of the running process."""
+        event = Event(self.now_s, _name_running_process(), short_path(text), rank, is_logged)
+        self.events.append(event)
+        if self.is_printed:
+            os.write(1, f"{event}\n".encode(errors="backslashreplace"))
+
+    def fail(self, check: str, text: str, time_s: float = math.inf) -> None:
+        """Record that a check has failed, now or at an earlier time. That ends the run."""
+        failure = Failure(check, text + self.describe_context(), min(time_s, self.now_s))
+        self.failures.append(failure)
+        self.note(f"FAILED {check}: {text}", 2)
+        self.run_last_checks()
+        self.end_run()
+
+    def run_last_checks(self) -> None:
+        while self.last_checks:
+            self.last_checks.pop()()
+
+    def abort(self, check: str, text: str) -> NoReturn:
+        """Like ``fail``, for a simulated thread that has nothing to return."""
+        self.fail(check, text)
+        raise AssertionError("the run has not ended")
+
+    def log_of(self, name: str) -> list[str]:
+        """The lines that all processes of this name have logged."""
+        return [event.text for event in self.events if event.source == name and event.is_logged]
+
+    def summarize(self, until_s: float) -> list[str]:
+        """A screen of the events until this time: the test's own steps, and the latest of the rest."""
+        seen: set[tuple[str, str]] = set()
+        events = []
+        for event in reversed(self.events):  # of those that differ only in numbers, the last one
+            kind = event.source, re.sub(r"\d+", "", event.text)
+            if event.time_s <= until_s and event.rank < 2 and (not event.rank or kind not in seen):
+                seen.add(kind)
+                events.append(event)
+        steps = [each for each in events if not each.rank][: SCREEN_LINES * 2 // 3]
+        began_s = min((each.time_s for each in steps), default=0.0)
+        others = [each for each in events if each.rank and each.time_s >= began_s]
+        del others[SCREEN_LINES - len(steps) :]
+        lines = (str(each).partition("\n")[0] for each in sorted(steps + others))
+        return [re.sub(r"\d+(\.\d+){3}", _name_machine, line)[:LINE_CHARS] for line in lines]
+
+
+def _name_running_process() -> str:
+    return kernel.task.process.name if kernel.task else "kernel"
+
+
+def _name_machine(address: re.Match[str]) -> str:
+    machine = network.machines.get(address[0])
+    return address[0] if machine is None else machine.name
+
+
+history = History()
