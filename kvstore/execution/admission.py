@@ -44,7 +44,8 @@ from kvstore.state.function_libraries import find_function, split_shebang
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import PROGRAM, USERS_LEVEL
 
-# The flags of commands that are redirected once all keys have migrated to another store.
+# Once all keys have migrated to another store, commands with any of these flags are redirected
+# there.
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
@@ -129,7 +130,11 @@ def _check_swap_fits_disk(client: Client, spec: CommandSpec, argv: Argv) -> KVEr
 
 
 def _check_write_rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    """Reject a write that adds data to a full node, unless it fits into the consumer reserve."""
+    """Reject a write that adds data while this node is out of memory or disk space.
+
+    A write still passes if it fits into the consumer reserve: extra space that lets the workers of
+    a job queue finish the jobs that they have taken.
+    """
     service = client.service
     if not ((rejection := service.write_rejection()) and _takes_writes_of(client)):
         return None
@@ -146,11 +151,15 @@ def _takes_writes_of(client: Client) -> bool:
 
 
 def _is_write(spec: CommandSpec) -> bool:
-    """Whether a command writes. A "logged" read has the write flag only to get into the log."""
+    """Whether a command really writes.
+
+    A read whose reply a batch session must keep goes through the log too. It then has the flags
+    "write" and "logged".
+    """
     return "write" in spec.flags and "logged" not in spec.flags
 
 
-# Is this client allowed to send this command to this node?
+# These conditions decide whether this client may send this command to this node.
 _REQUEST_CONDITIONS: Final = (
     Condition(lambda spec: spec.name in COMMANDS_WITH_DATABASE_ARG, _check_database_numbers),
     Condition(lambda spec: "script" in spec.flags, _check_protocol),
@@ -158,7 +167,8 @@ _REQUEST_CONDITIONS: Final = (
     Condition(lambda spec: True, _check_witness, lambda service: not service.settings.witness),
     Condition(lambda spec: spec.name.startswith("EVALSHA"), _check_script_evicted),
 )
-# Can the store execute the command now? A queued command is checked against these again at EXEC.
+# These conditions decide whether the store can execute the command now. A command that MULTI has
+# queued is checked against them again at EXEC.
 _AVAILABILITY_CONDITIONS: Final = (
     Condition(
         lambda spec: "write" in spec.flags,
@@ -180,7 +190,8 @@ _AVAILABILITY_CONDITIONS: Final = (
     Condition(lambda spec: _is_write(spec) and spec.name in SWAP_COMMANDS, _check_swap_fits_disk),
     Condition(_is_write, _check_write_rejection, lambda service: service.write_rejection() is None),
 )
-# In the order in which they are checked. The client gets the error of the first that fails.
+# All conditions, in the order in which they are checked. The client gets the error of the first one
+# that fails.
 CONDITIONS: Final = (*_REQUEST_CONDITIONS, *_AVAILABILITY_CONDITIONS)
 
 
@@ -235,7 +246,12 @@ def _availability_checks(spec: CommandSpec) -> Sequence[_Check]:
 
 
 def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -> KVError | None:
-    """``check_availability`` for a transaction, which must fit into the consumer reserve as a whole."""
+    """Return why the commands of a transaction can't run now, or None if they can.
+
+    Each command must pass ``check_availability``. If the node is out of memory or disk space, the
+    data that they add together must also fit into the consumer reserve, which is the extra space
+    for workers that finish their jobs.
+    """
     for spec, argv in commands:
         if error := check_availability(client, spec, argv):
             return error
@@ -273,8 +289,8 @@ class Shortcut:
     """Says whether simple commands may skip ``admit``, because every condition would pass them.
 
     A simple command is a write or a brief read whose admission does not depend on its arguments:
-    see ``simple_request_kind``. Only the event loop uses this class. It asks for every request, so
-    the two questions are callable fields, which cost less than methods.
+    see ``simple_request_kind``. Only the event loop uses this class. The two tests run for every
+    request, so they are callable fields, which cost less than methods.
     """
 
     def __init__(self, service: Service, conditions: Sequence[Condition] = CONDITIONS) -> None:
@@ -324,7 +340,10 @@ def is_fully_available(service: Service) -> bool:
 
 
 def paused_kind(client: Client, item: ParsedRequest) -> Literal["write", "read"] | None:
-    """How CLIENT PAUSE treats a request; None if it is exempt, or will be rejected anyway."""
+    """Return whether CLIENT PAUSE treats a request as a write or as a read.
+
+    Returns None if the request is exempt from pauses, or will be rejected anyway.
+    """
     spec = admit(client, item)
     if isinstance(spec, KVError) or spec.flags & {"unpaused", "no_auth"}:
         return None
@@ -362,7 +381,7 @@ def _may_write(service: Service, spec: CommandSpec, argv: Argv) -> bool:
     try:
         flags, _ = split_shebang(code)
     except BadRequestError:
-        return False  # it can't run
+        return False  # A script with an invalid shebang line can't run.
     return flags is None or b"no-writes" not in flags
 
 
@@ -382,7 +401,7 @@ def recheck_permissions(
 def permission_error(
     client: Client, commands: Iterable[tuple[CommandSpec, Argv]]
 ) -> KVError | None:
-    """The error for the first of these commands that the client's user may not run, if any."""
+    """Return the error for the first of these commands that the client's user may not run, if any."""
     if client.is_unrestricted:
         return None
     refusals = (client.service.access.permission_error(client, *each) for each in commands)
@@ -390,7 +409,7 @@ def permission_error(
 
 
 def recheck_local_command(client: Client, argv: Argv) -> None:
-    """Raise the error for a running local command that would not be admitted now."""
+    """Raise an error if a command whose handler is already running would no longer be admitted."""
     if error := recheck_permissions(client, [(registry.lookup(argv), argv)]):
         raise error
     if client.command_state is not IN_EXEC and is_paused(client, [*argv]):

@@ -1,9 +1,10 @@
-"""The request engine: each request for the store is executed by an ``Attempt``, and ends in ``finish``.
+"""The request engine: an ``Attempt`` executes requests for the store, and ``finish`` cleans up.
 
-An attempt submits its requests to the log, the primary, the script worker or the wait queues, and
-turns the outcome into results. It never waits. The event loop makes one attempt for many clients
-(``batch.py``). A client's thread makes one for a request that may be slow, and sleeps between its
-steps (``retrying_runner.py``, which also has the rules for another attempt).
+An attempt hands its requests to the log, a read barrier, the script worker or the queues of blocked
+clients, and turns the outcome into results. It never waits, but continues in callbacks. The event
+loop makes one attempt for many clients (``kvstore/connections/batch.py``). A client's thread makes
+one for a single request that may be slow, and sleeps between the steps (``retrying_runner.py``,
+which also has the rules for retries).
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Attempt(ABC):
 
     @abstractmethod
     def _start_writes(self) -> None:
-        """Call ``_propose`` for writes that no running script holds back."""
+        """Propose the writes at once. This is called if no running script is holding writes back."""
 
     @abstractmethod
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
@@ -230,9 +231,10 @@ class Attempt(ABC):
         assert blocked is not None
         client.finish_blocking()
         if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
-            client.close_after_reply()  # it has left, so nothing more is executed
+            client.close_after_reply()  # The client has left, so execute nothing more.
         else:
-            if not blocked.wait_entries:  # it never blocked, so it is timed like any other command
+            # A command that never had to wait counts as an ordinary read or write.
+            if not blocked.wait_entries:
                 request.kind = "read" if blocked.is_reading else "write"
             client.record_write(last_index)
             client.delivery = blocked.delivery
@@ -279,7 +281,9 @@ class ThreadAttempt(Attempt):
         if clock := clock_entry_for(request):
             with suppress(RaftError):  # The write itself will meet the same error.
                 self._service.node.propose_later(clock, lambda _: None)
-        # Nothing may refuse an acknowledgment: an element popped before a pause must reach its client.
+        # ONCE ACK confirms that a popped element has arrived. It carries no ACL revision, so the
+        # store can't refuse it: an element that was popped before a pause must still reach its
+        # client.
         acl_revision = None if type(request) is PopAck else request.acl_revision
         return acl_revision, request.client.user_name
 
@@ -328,9 +332,10 @@ def requeue_unsent(client: Client) -> None:
 
 
 def finish(client: Client, *, is_idle: bool = True) -> None:
-    """Release what a client's requests hold, once their replies are sent or never can be.
+    """Release what a client's requests hold, once their replies have been sent or can't be sent.
 
-    Unless ``is_idle``, more of its pipeline follows, which keeps its share of ``--max-memory``.
+    Pass ``is_idle=False`` if more of the client's pipeline follows. The client then keeps the
+    memory that it has reserved for its requests under ``--max-memory``.
     """
     if client.cache is not None:
         client.service.feeds.tracking.stop_holding_invalidations(client.cache)
@@ -342,7 +347,10 @@ def finish(client: Client, *, is_idle: bool = True) -> None:
 
 
 def clock_entry_for(request: Request) -> list[bytes]:
-    """Return the clock-offset entry that must precede a write with an expiry in Unix time, if any."""
+    """Return the log entry that must precede a write with an expiry in Unix time, or an empty list.
+
+    Expiry runs on the cluster's own clock. The entry records how far that clock is from Unix time.
+    """
     if not any(map(registry.has_absolute_expiry, request.argvs)):
         return []
     return due_clock_entry(request.client.service.node, request.client.service.store)
@@ -355,7 +363,8 @@ def track_reads(request: Request) -> None:
         return
     is_read = request.kind != "write" and type(request) is not Watch
     reads: Sequence[Argv] = request.argvs if is_read else ()
-    if isinstance(request, Transaction) or request.tags:  # tracking too many keys is harmless
+    # Track the keys of every command that does not write. Tracking too many keys is harmless.
+    if isinstance(request, Transaction) or request.tags:
         reads = [argv for argv in request.argvs if "write" not in registry.lookup(argv).flags]
     elif cache.mode.opts_in:
         reads = reads[:1] if cache.has_caching_override else ()

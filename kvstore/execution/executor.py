@@ -1,7 +1,9 @@
-"""Executes a client's commands: any on a thread that may block, and the quick ones on the event loop.
+"""Executes a client's commands: any command on the client's thread, and quick ones on the event
+loop.
 
-It groups the commands into requests (``pipeline.py``), runs those for the store (``retrying_runner.py``), and
-calls a handler for each of the others (``kvstore/server_commands/handler_table.py``).
+The executor groups commands into requests (``pipeline.py``), and runs the requests for the store
+(``retrying_runner.py``). For any other command it calls a handler
+(``kvstore/server_commands/handler_table.py``).
 """
 
 from __future__ import annotations
@@ -56,8 +58,9 @@ from raft.core.errors import NoLeaderError
 from raft.transport.listener import ADMIN_CALLER
 
 _MULTI: Final = registry.COMMANDS["MULTI"]
-# Never in the slow log. EXEC's commands are logged individually. Tools repeat the others, which
-# would push out the entries that their user is looking for.
+# These commands never appear in the slow log. The commands inside an EXEC are logged one by one.
+# Monitoring tools repeat the other three, which would push out the entries that an operator is
+# looking for.
 _UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
 
 
@@ -72,14 +75,19 @@ class Executor:
         self._transactions = TransactionHandler(client, self.runner)
 
     def execute(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
-        """Execute the items lazily, yielding replies. Each runs once the previous reply is consumed."""
+        """Yield the replies to the items. An item executes only when the previous reply has been
+        consumed.
+
+        An empty reply tells the caller to send all replies so far before it asks for the next one.
+        """
         self.runner.reset_pipeline_timeout()
         return self._execute_all(items)
 
     def execute_on_loop(self, items: Sequence[ParsedRequest]) -> list[bytes]:
         """Execute the leading items that can't block, and return one encoded reply for each.
 
-        Raises BarrierNeededError if the first item does. The client must have no output buffer.
+        Raises BarrierNeededError if the first item must wait for a barrier. The client must have no
+        output buffer.
         """
         client = self._client
         replies: list[bytes] = []
@@ -90,7 +98,8 @@ class Executor:
                 if admission.is_paused(client, item):
                     break
                 spec = self._admit(item)
-                # A later MULTI may begin a whole transaction, which is cheaper as one request.
+                # Stop before a later MULTI: it may begin a complete transaction, which is cheaper
+                # to run as one request.
                 if replies and (client.is_closing or spec is _MULTI):
                     break
                 replies.append(join_encoded(self._execute_admitted([item], 0, spec)[1]))
@@ -103,14 +112,16 @@ class Executor:
 
     def exec_request(self, argv: Argv) -> Request | None:
         """Return the transaction that this EXEC ends, or None if the event loop can't run it."""
-        self.runner.reset_pipeline_timeout()  # or an earlier refusal would fail a queued PUBLISH
+        # Forget an earlier timeout, which would otherwise fail a PUBLISH in this transaction.
+        self.runner.reset_pipeline_timeout()
         return self._transactions.exec_request(argv, self)
 
     def _execute_all(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
         position = 0
         while position < len(items) and not self._client.is_closing:
             if self._client.output_buffer is not None:
-                yield b""  # flush, so that a push follows the replies so far
+                # Flush the replies so far, so that no push message overtakes them.
+                yield b""
             if self._client.disconnected_while_waiting and not _has_flag(
                 items[position], "no_effect"
             ):
@@ -125,7 +136,9 @@ class Executor:
                     yield from self._reject_paused(items[position], error)
                     position += 1
                 continue
-            if self._client.replies_to_skip:  # one at a time, as the next command may want a reply
+            # After CLIENT REPLY OFF or SKIP, execute one command at a time, because the next one
+            # may want its reply.
+            if self._client.replies_to_skip:
                 count, replies = self._execute_next([items[position]], 0)
                 position += count
             else:
@@ -140,21 +153,28 @@ class Executor:
                 yield from self._finish(items[position - 1])
 
     def _reject_paused(self, item: ParsedRequest, error: KVError) -> list[bytes]:
-        """Answer a paused command of a client that must move to another node."""
+        """Reject a command that CLIENT PAUSE was holding when this node began to close its
+        connections.
+        """
         self.runner.refuse_rest_of_pipeline(error)
         return self._reject([item], self._transactions.on_rejected(item, error))
 
     def _execute_next(
         self, items: Sequence[ParsedRequest], start: int
     ) -> tuple[int, Iterable[Encoded]]:
-        """Execute as many items from ``start`` as go together. Returns the next index and the replies."""
+        """Execute the next request, which begins at ``start``. Returns its end index and its
+        replies.
+        """
         self._client.refresh_user()
         return self._execute_admitted(items, start, self._admit(items[start]))
 
     def _execute_admitted(
         self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec | KVError
     ) -> tuple[int, Iterable[Encoded]]:
-        """Like ``_execute_next``. ``spec`` is the result of the first item's admission."""
+        """Execute the request that begins at ``start``. Returns its end index and its replies.
+
+        ``spec`` is the result of the first item's admission.
+        """
         client, first = self._client, items[start]
         if client.queue is not None and not _has_flag(first, "immediate"):
             reply = self._transactions.enqueue(client.queue, first, spec)
@@ -163,7 +183,9 @@ class Executor:
             return start + 1, [encode(client, [], reply)]
         if isinstance(spec, KVError):
             if type(first) is ResumeRequest:
-                client.close_after_reply()  # without a fence, its batch must not execute
+                # ONCE RESUME was refused, so earlier attempts at its batch have not been fenced
+                # off. The commands after it must not execute, or they could take effect twice.
+                client.close_after_reply()
             return start + 1, self._reject([first], self._transactions.on_rejected(first, spec))
         assert not isinstance(first, KVError)
         if client.output_buffer is not None and (
@@ -188,7 +210,9 @@ class Executor:
         return end, self._execute_local(spec, first)
 
     def _admit(self, item: ParsedRequest) -> CommandSpec | KVError:
-        """Like ``admit``, but catches up first if the cluster level seems too low."""
+        """Admit an item. If the cluster level seems too low for it, catch up with the log and try
+        again.
+        """
         spec = admission.admit(self._client, item)
         if isinstance(spec, NotYetKnownError):
             refusal = self.runner.cluster_level_error(spec.needed)
@@ -206,10 +230,17 @@ class Executor:
     def _resume(
         self, resume: ResumeRequest, items: Sequence[ParsedRequest], start: int
     ) -> tuple[int, Iterable[Encoded]]:
-        """Answer ONCE RESUME, and the requests after it that earlier attempts have processed."""
+        """Answer ONCE RESUME, with which a client continues a batch of commands after a lost
+        connection.
+
+        This also replays the replies to the commands that earlier attempts at the batch have
+        processed. Returns the index of the first item that is still to execute, and the replies.
+        """
         client, header = self._client, resume.header
-        client.writes.has_inherited = True  # the answered part of the batch may have had some
-        found = [Replay(0, {})]  # without a write, everything can simply execute again
+        # WAIT must cover any writes that this batch made over the previous connection.
+        client.writes.has_inherited = True
+        # If the batch has no writes, all of it can simply execute again.
+        found = [Replay(0, {})]
         if resume.has_writes and (
             error := self.runner.run_with_retry(
                 lambda: found.append(Replay.after_fence(client, header))
@@ -225,7 +256,10 @@ class Executor:
     # ---- Requests for the store ----
 
     def _execute_request(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
-        """Run a store request. Returns the next index and the replies; a slow request stops early."""
+        """Run a request for the store. Returns the index of the next item, and the replies.
+
+        A slow request may stop early, so the next item can be one of its own commands.
+        """
         if request.kind == "wait":
             return start + 1, self._execute_blocking(request)
         with self.runner.turn(request):
@@ -235,7 +269,11 @@ class Executor:
         return self._replies_to(request, start)
 
     def _execute_long_reads(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
-        """Execute reads and encode the first reply, which may compute it. Measures their cost."""
+        """Execute reads that may be slow, and measure their processor time for the fair queue.
+
+        The first reply is encoded here as well, because a lazy reply does its work only when it is
+        encoded.
+        """
         read_cpu_s = self._service.clock.thread_cpu_s
         began_s = read_cpu_s()
         self.runner.execute(request)
@@ -250,18 +288,18 @@ class Executor:
         return end, measure()
 
     def _replies_to(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
-        """Return the next index, and the replies to an executed request."""
+        """Return the index of the next item, and the replies to an executed request."""
         results = request_stats.replies_of(request)
         count = len(results)
         is_resp = self._client.wire_protocol == "resp"
         if results and is_resp and (data := encode_short_replies(results, self._client.protocol)):
-            return start + count, [data]  # the common case
+            return start + count, [data]
         while count and results[count - 1] is NOT_DONE:
             count -= 1
         return start + count, self.encode_results(islice(request.sent_commands(), count), results)
 
     def _execute_blocking(self, request: Request) -> Iterator[Encoded]:
-        yield b""  # flush all earlier replies first
+        yield b""  # Flush all earlier replies before blocking.
         self.runner.execute(request)
         if not self._client.is_closing:
             yield from self.encode_results(request.argvs, request_stats.replies_of(request))
@@ -278,13 +316,17 @@ class Executor:
                 yield from self._execute_all([cast("list[bytes]", argv) for argv, _ in group])
 
     def _finish(self, item: ParsedRequest) -> Iterator[bytes]:
-        """Flush a reply that holds something, and release that. ``item`` is the last one answered."""
+        """Send the reply to ``item``, then release the invalidations or the popped element that it
+        held.
+        """
         if (cache := self._client.cache) is not None:
             name = "" if isinstance(item, KVError) else registry.command_name(item[0])
-            if name not in ("CLIENT", "ONCE"):  # a proxy may put ONCE FENCE before the read
+            # CLIENT CACHING applies to the next command only. ONCE does not count, because a proxy
+            # may put ONCE FENCE before the read.
+            if name not in ("CLIENT", "ONCE"):
                 cache.has_caching_override = False
             yield self._service.feeds.tracking.take_messages(cache)
-        yield b""  # when this returns, all of it is sent
+        yield b""  # When the generator resumes here, everything has been sent.
         engine.finish(self._client, is_idle=False)
 
     # ---- Local commands, which do not touch the store ----
@@ -302,17 +344,19 @@ class Executor:
     ) -> Iterator[Encoded]:
         yield encode(self._client, argv, reply)
         if self._service.feeds.monitors:
-            yield b""  # a monitoring client sees its own command after the reply
+            # Flush, so that a MONITOR client sees its own command after the reply.
+            yield b""
         request_stats.record_local_command(self._client, argv, reply, busy_s)
 
     def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
         """Run a local command's handler. Returns the reply and the CPU time spent."""
         self._client.is_cluster_aware |= name == "CLUSTER"
         if discovery_commands.depends_on_primary(name, argv):
-            # On timeout, the reply says that there is none.
+            # Wait for a primary. If none appears in time, the command's reply says so.
             self.runner.run_with_retry(self._require_known_primary)
         replies: list[Reply] = []
-        # Waiting must not count. The CPU clock costs a system call, and the event loop never waits.
+        # Time spent waiting must not count, so a thread reads its CPU clock. That costs a system
+        # call, which the event loop can save because it never waits.
         clock = self._service.clock
         read_s = clock.now_s if self._client.is_on_loop else clock.thread_cpu_s
         began_s = read_s()
@@ -331,7 +375,8 @@ class Executor:
     def _dispatch(self, name: str, argv: Argv) -> Reply:
         if name in TRANSACTION_COMMANDS:
             return self._transactions.execute(name, argv, self)
-        if self._client.is_on_loop:  # which waits for no log entry
+        # A handler on the event loop never waits for the log, so its admission can't become stale.
+        if self._client.is_on_loop:
             return FUNCTIONS[name](self._client, argv)
         token = RECHECK_ADMISSION.set(partial(admission.recheck_local_command, self._client, argv))
         try:
@@ -340,12 +385,13 @@ class Executor:
             RECHECK_ADMISSION.reset(token)
 
     def _require_known_primary(self) -> None:
-        """Raise NoLeaderError unless a primary is known for certain, or waiting can't help."""
+        """Raise NoLeaderError unless a primary is known for certain. A halted node raises nothing."""
         if self._node.halt_reason:
             return
         if self._node.is_leader:
-            # A node that was suspended may have been replaced. A new one may have to wait for the
-            # last primary's lease, and then this waits as long as any read does.
+            # This node may have been suspended and replaced without knowing it, so confirm its
+            # leadership with a read barrier. A new primary may first have to wait for the lease of
+            # the previous one to end, as it must for any read.
             has_leases = self._service.settings.read_mode == "lease"
             self._node.read_barrier(
                 forward_to_leader=has_leases and self._client.is_served_by_any_node
@@ -369,7 +415,7 @@ class Executor:
             text = f"{spec.name} needs Redis' protocol: use redis-cli"
             yield from self._reject([argv], BadRequestError(text))
             return
-        yield b""  # flush all earlier replies first
+        yield b""  # Flush all earlier replies first.
 
         def subscribe() -> None:
             self._prepare_for_pushes()
@@ -382,9 +428,15 @@ class Executor:
             request_stats.record_local_command(self._client, argv, None)
 
     def _prepare_for_pushes(self) -> None:
-        """Open the output buffer. Raises NoPrimaryError if the client is to subscribe elsewhere."""
+        """Open the output buffer for push messages.
+
+        Raises NoPrimaryError if this node is closing its connections, and the client can subscribe
+        at another node instead.
+        """
         client = self._client
-        with self._service.feeds.tracking.lock:  # see ``ClientMover._try_end``
+        # ``ClientMover._try_end`` takes this lock too, so it never closes a client that is
+        # subscribing.
+        with self._service.feeds.tracking.lock:
             if client.state is not OPEN and client.session_mode and not client.is_listening:
                 raise NoPrimaryError("this node is closing its connections")
             client.open_output_buffer()
@@ -420,8 +472,8 @@ class Executor:
             client.close_after_reply()
 
 
-# The connection closes after these commands. Bound methods in the executor would form a reference
-# cycle.
+# The connection closes after these commands. The table is outside the class, because bound methods
+# stored in the executor would form a reference cycle.
 _FINAL_COMMANDS: Final[Mapping[str, Callable[[Executor, Argv], Iterable[Encoded]]]] = {
     "BACKUP": Executor._stream_backup,
     "PSYNC": Executor._serve_redis_replica,
@@ -444,12 +496,14 @@ def answer_admin_request(service: Service, line: bytes) -> bytes:
     with socket.socket() as unused:
         client = Client(service, unused, "a node")
         client.wire_protocol = "lines"
-        client.user, client.acl_revision = default_user(), sys.maxsize  # whatever the ACL says
+        # The caller has proved the cluster secret, so it has all permissions whatever the ACL says.
+        client.user, client.acl_revision = default_user(), sys.maxsize
         executor = Executor(client)
         host, caller_id = ADMIN_CALLER.get()
         is_setuser = len(args) > 2 and [arg.upper() for arg in args[:2]] == [b"ACL", b"SETUSER"]
         if is_setuser and caller_id == REPAIR_CALLER_ID:
-            # Without admission: a pause must not hold it, since nobody may be left to end that.
+            # Skip admission, so that CLIENT PAUSE can't hold the repair. There may be no user left
+            # who could end the pause.
             repair = partial(acl_commands.repair_user, service, args, host)
             error = executor.runner.run_with_retry(repair)
             return join_encoded([encode(client, args, error or OK)])

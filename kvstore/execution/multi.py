@@ -49,7 +49,9 @@ class TransactionExecutor(Protocol):
     """The interface that transactions need from the client's ``Executor``."""
 
     def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
-        """Run a local command's handler. Returns the reply and the CPU time spent."""
+        """Run the handler of a command that does not touch the store. Returns its reply and CPU
+        time.
+        """
 
 
 class TransactionHandler:
@@ -73,7 +75,8 @@ class TransactionHandler:
                 if client.queue is None:
                     raise BadRequestError("DISCARD without MULTI")
                 client.end_transaction()
-            case "WATCH":  # one without an error is a request for the store
+            # A valid WATCH runs as a read request, so only an invalid one gets here.
+            case "WATCH":
                 raise watch_error(client, argv) or AssertionError
             case "UNWATCH":
                 client.unwatch()
@@ -111,7 +114,11 @@ class TransactionHandler:
         return _QUEUED
 
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
-        """Fail the transaction after EXEC or another unqueued command was rejected. Returns the reply."""
+        """Abort the open transaction, because a command that is not queued, such as EXEC, was
+        rejected.
+
+        Returns the error for the client.
+        """
         if self._client.queue is not None:
             self._client.queue.abort()
         if isinstance(item, KVError) or item[0].upper() != b"EXEC":
@@ -140,7 +147,9 @@ class TransactionHandler:
         client, watched = self._client, self._client.watched
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
-        if client.is_on_loop:  # which runs EXEC only as a request: see ``exec_request``
+        # The event loop runs EXEC only as part of a batch (see ``exec_request``). Here it can only
+        # ask for the barrier, or leave EXEC to the client's thread.
+        if client.is_on_loop:
             self._catch_up()
             raise WouldBlockError
         try:
@@ -161,14 +170,18 @@ class TransactionHandler:
             client.end_transaction()
 
     def _catch_up(self) -> None:
-        """Apply the changes of watched keys that the client may have seen on any node."""
+        """If keys are watched, wait until this node has applied every write that the client may
+        have seen.
+        """
         if self._client.watched.versions:
             self._client.pass_barrier(self._service.proposer.barrier)
 
     def exec_request(self, argv: Argv, caller: TransactionExecutor) -> QueuedTransaction | None:
-        """Return the admitted EXEC as a request for a batch, or None if it is not ready for one.
+        """Return the admitted EXEC as a request for the event loop's batch, or None if it can't
+        join one.
 
-        A batch takes only transactions whose local commands can't block. Nothing is changed here.
+        A transaction can join only if none of its commands can block. This changes nothing, so the
+        client's thread can still run the transaction.
         """
         client, queue = self._client, self._client.queue
         assert queue is not None
@@ -190,7 +203,9 @@ class TransactionHandler:
     def _build_request(
         self, queue: CommandQueue, exec_argv: Argv, caller: TransactionExecutor
     ) -> QueuedTransaction:
-        """Return the queue's store commands as one request. Raises KVError if none may run."""
+        """Return the queued commands for the store as one request. Raises KVError if EXEC must
+        fail.
+        """
         client = self._client
         if queue.is_aborted:
             raise ExecAbortError(_DISCARDED)
@@ -211,16 +226,24 @@ class TransactionHandler:
         return request
 
     def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
-        """``_finish`` for a batched request, whose EXEC no handler records."""
+        """Finish a transaction that ran in the event loop's batch, and return the reply to its
+        EXEC.
+
+        No handler has run for this EXEC, so it is counted in the statistics here.
+        """
         reply = self._finish(caller, request)
         if request.error is None:
             request_stats.record_local_command(self._client, [b"EXEC"], reply)
         return reply
 
     def _finish(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
-        """End the transaction after its store commands: run the local ones, and return EXEC's reply."""
+        """End a transaction whose commands for the store have run, and return the reply to EXEC.
+
+        The queued commands that do not touch the store, such as PUBLISH, run now.
+        """
         client = self._client
-        # The log checks the watched keys of a write.
+        # For a transaction that writes, the store checks the watched keys when it applies the
+        # entry. A transaction that only reads is not logged, so it is checked here.
         watch_failed = request.watch_failed or (
             request.kind == "read" and client.watched.is_touched
         )
@@ -230,18 +253,27 @@ class TransactionHandler:
         return self._run_queue(queue, (reply for reply, _ in request.results), caller)
 
     def replay(self, kept: KeptReply, caller: TransactionExecutor, *, if_lost: KVError) -> Reply:
-        """Return the reply to an EXEC that an earlier attempt at its batch has executed."""
+        """Return the reply to an EXEC that was executed before the client lost its previous
+        connection.
+
+        ``kept`` holds the replies that the client's session has stored. If they are missing or
+        incomplete, the reply is ``if_lost``.
+        """
         queue = self._end_transaction()
         if kept is None:
             return if_lost
         if tuple(kept) == WATCH_FAILED:
             return NULL_ARRAY
-        if len(kept) != len(queue.store_commands()):  # this node has refused to queue one
+        # The counts differ if this node has refused to queue a command that ran the first time.
+        if len(kept) != len(queue.store_commands()):
             return if_lost
         return self._run_queue(queue, map(EncodedReply, kept), caller)
 
     def replay_unexecuted(self, caller: TransactionExecutor) -> Reply:
-        """Return the reply to an EXEC that an earlier attempt has passed without executing it."""
+        """Return the reply to an EXEC that failed before the client lost its previous connection.
+
+        The transaction must not execute now, because later commands may have run already.
+        """
         was_watching = bool(self._client.watched.versions)
         queue = self._end_transaction()
         if was_watching and not queue.is_aborted:
@@ -269,12 +301,17 @@ class TransactionHandler:
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
         if client.session_mode is not None:
-            # A PUBLISH may have found no primary. A replay runs the local commands again.
+            # If a queued command such as PUBLISH got a temporary error, reply with that error
+            # alone. The client then resumes its batch, which runs the local commands again.
             return next(filter(is_resumable, exec_replies), exec_replies)
         return exec_replies
 
     def _preload_scripts(self, queue: CommandQueue) -> None:
-        """Cache the scripts of queued SCRIPT LOADs, because store commands such as EVALSHA run first."""
+        """Cache the scripts of queued SCRIPT LOAD commands before the transaction runs.
+
+        Commands for the store run before all others, so an EVALSHA would not find its script
+        otherwise.
+        """
         for queued in queue.commands:
             if not isinstance(queued, KVError) and queued.command.name == "SCRIPT":
                 subcommand, *rest = queued.argv[1:]

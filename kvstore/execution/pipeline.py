@@ -1,9 +1,13 @@
-"""Splits a client's pipeline into requests: the longest sequences that can execute together, in order.
+"""Splits a client's pipeline into requests: the longest sequences that can execute together, in
+order.
 
-Both request paths use this, so they split at the same points. Each request costs a round trip
-between nodes, so consecutive writes, scripts and transactions form one request (``TransactionPipeline``),
-along with the short reads between them. While other clients are active, a request also ends when it
-has a quantum of work (``kvstore/overload/fair_queue.py``). A transaction is never split.
+The event loop and the clients' threads both use this module, so they split at the same points. Each
+request costs a round trip between nodes. Consecutive writes, scripts and transactions therefore
+form one request, along with the short reads between them.
+
+While other clients are active, a request also ends once it holds a *quantum* of work, which is a
+few milliseconds of processor time (``kvstore/overload/fair_queue.py``). A transaction is never
+split.
 """
 
 from __future__ import annotations
@@ -38,23 +42,25 @@ from kvstore.version import STEPS_LEVEL
 
 # A longer pipeline is split into several proposals.
 REQUEST_COMMANDS_MAX: Final = 1024
-_ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX  # each command may be wrapped in MULTI and EXEC
+_ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX  # Each command may be wrapped in MULTI and EXEC.
 PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
-# The most consecutive reads and short local commands that are grouped with writes. More run
-# separately.
+# At most this many consecutive reads and short local commands share a request with writes. A longer
+# sequence becomes a request of its own.
 READS_BETWEEN_WRITES_MAX: Final = 10
-# The most other commands between two scripts: the log executes them faster than the script worker.
+# At most this many other commands between two scripts share their request. A longer sequence is
+# split off, because the store executes it faster than the script worker does.
 COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
 
 _STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
-_READ_ONLY_KINDS: Final = ("read", "call")  # they change nothing and run no script
+_READ_ONLY_KINDS: Final = ("read", "call")  # These change nothing and run no script.
 
 
 def next_request(
     client: Client, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
 ) -> tuple[Request | None, int]:
-    """Return the request that starts at ``start``, and its end index. None means a local command.
+    """Return the request that begins at ``start``, and its end index.
 
+    The request is None if the first command does not touch the store, and needs a handler instead.
     ``spec`` belongs to the first command, which is already admitted.
     """
     first = items[start]
@@ -66,7 +72,7 @@ def next_request(
         return Watch(client, first) if is_watch else None, start + 1
     if spec.name == "ONCE":
         return PopAck(client, [first], "write"), start + 1
-    if len(items) == start + 1:  # the common case
+    if len(items) == start + 1:  # A single command is the common case.
         request_kind = _grouping_traits_of(spec).kind
         return Request(client, [first], request_kind) if request_kind else None, start + 1
     pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
@@ -99,21 +105,23 @@ def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
 class _GroupingTraits(NamedTuple):
     """The properties of a command or transaction that decide what it can be grouped with."""
 
-    kind: RequestKind | None  # None: it runs alone
-    is_long: bool  # a read that may be too slow to sit between other commands
-    excludes_scripts: bool  # it can't share a script request with scripts
+    kind: RequestKind | None  # None means that it can't be grouped.
+    is_long: bool  # It is a read that may be too slow to run between other commands.
+    excludes_scripts: bool  # It can't share a request with scripts.
 
 
-@cache  # there are only a few hundred specs
+@cache  # There are only a few hundred specs.
 def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
     flags, name = spec.flags, spec.name
     request_kind = next(
         (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
         "call" if "in_batch" in flags else None,
     )
-    # Next to scripts, DBSIZE would make the worker fetch all key names.
+    # DBSIZE counts as slow: in a request with scripts, the script worker would have to fetch all
+    # key names for it.
     is_slow = "fast" not in flags or name == "DBSIZE"
-    # The worker knows no sessions, and published messages would follow those of later scripts.
+    # The script worker can't execute SESSION commands. A PUBLISH is excluded because its message
+    # would be sent after the messages of scripts that follow it.
     excludes_scripts = spec.group == "session" or "primary" in flags
     excludes_scripts |= is_slow and "logged" in flags
     return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
@@ -132,26 +140,30 @@ class _RequestBuilder:
         self._may_inline_transactions = _may_inline_transactions(client)
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._next_spec: CommandSpec | KVError = first
-        self._count = 0  # items consumed so far
-        # Each write that uses the consumer reserve must be counted before the next is admitted.
+        self._count = 0  # The number of items consumed so far.
+        # A full node still takes a few writes from workers that are finishing jobs (the consumer
+        # reserve). Each such write must be counted before the next is admitted, so it runs alone.
         uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
         self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
         self._size_bytes = 0
         self._cost_s = 0.0
         self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
-        # Transactions, and the commands between them with their kinds.
+        # The parts of the request so far. Each is a transaction, or the commands between two
+        # transactions together with their kinds.
         self._segments: list[
             PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
         ] = []
         # The commands since the last transaction.
         self._commands: list[Argv] = []
         self._kinds: list[RequestKind] = []
-        # The kind that all commands share, unless they are scripts.
+        # The kind that all consumed commands share. It is None if they differ, or are scripts.
         self._uniform_kind: RequestKind | None = None
-        self._included_count = 0  # commands included for certain: up to the last write or script
-        self._has_long = False  # a slow read was consumed
+        # How many of ``_commands`` are certain to be in the request: those up to the last write or
+        # script. The reads after them may be left for the next request.
+        self._included_count = 0
+        self._has_long = False  # A slow read has been consumed.
         self._has_script = self._excludes_scripts = False
-        self._since_script_count = 0  # commands since the last script
+        self._since_script_count = 0  # The number of commands since the last script.
 
     def build(self, *, is_last: bool) -> Request | None:
         """Return the first request, or None for a transaction that must be queued command by command.
@@ -163,7 +175,7 @@ class _RequestBuilder:
                 self._next_spec = self._check(self._client, self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
-            # Only reads, possibly followed by local commands.
+            # There is no write or script. Take the reads up to the first local command.
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
             # Include trailing reads, which saves them a round trip.
@@ -182,7 +194,7 @@ class _RequestBuilder:
     def _build_non_multi_request(
         self, commands: Sequence[Argv], kinds: Sequence[RequestKind]
     ) -> Request:
-        """Build the request for the commands between transactions. Mixed kinds need a ``MixedPipeline``."""
+        """Build the request for a sequence of commands outside of any transaction."""
         only_reads = self._uniform_kind == "read" or len(self._segments) == 1
         is_uniform = len({*kinds}) == 1 and (kinds[0] not in _READ_ONLY_KINDS or only_reads)
         return (
@@ -200,10 +212,10 @@ class _RequestBuilder:
         self._commands, self._kinds, self._included_count = [], [], 0
 
     def _consume_next(self) -> bool:
-        """Consume the next command or transaction. Returns False if there is none or it must run
-        separately.
+        """Add the next command or transaction to the request. Returns False if the request ends
+        here.
 
-        If a blocked client may be served between two commands, the request ends before the second.
+        The request also ends before a command if a blocked client may have to be served first.
         """
         is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
         if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
@@ -214,7 +226,9 @@ class _RequestBuilder:
         if spec.name == "MULTI":
             return self._consume_transaction()
         if self._count and is_swap(spec, item):
-            return False  # only the first command is sure to have had a full admission
+            # SWAPDB needs a check of the disk space, which only the first command is sure to have
+            # had.
+            return False
         traits = _grouping_traits_of(spec)
         if (
             traits.kind is None
@@ -263,7 +277,8 @@ class _RequestBuilder:
             traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
-            is_cut |= self._split_points.must_split_before(item)  # it must see every command
+            # Ask for every command, even after a True, because the splitter keeps track of them.
+            is_cut |= self._split_points.must_split_before(item)
         else:
             return False
         if not argvs:
@@ -325,11 +340,12 @@ class _RequestBuilder:
 
 
 def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
-    """Whether commands of different kinds may share a request.
+    """Whether reads, writes and scripts of this client may share one request.
 
-    Not for READONLY clients, clients that get pushes or have tracking on, during CLIENT PAUSE, or
-    while a member is older than 0.6.0. Nor while memory is full: each command must then see what
-    earlier ones have freed.
+    They may not if the client is READONLY, gets push messages or has tracking on. They also may not
+    during CLIENT PAUSE, after a migration, or while a member is older than 0.6.0. While the node is
+    full they stay apart too, because each command must be admitted after earlier ones have freed
+    memory.
     """
     service = client.service
     is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
@@ -339,9 +355,9 @@ def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
 
 
 def _may_inline_transactions(client: Client) -> bool:
-    """Whether the client's transactions can execute without being queued first."""
-    # A nested MULTI is an error. And a node that does not serve the client must redirect at the
-    # first command.
+    """Whether a pipelined MULTI ... EXEC can become a request directly, without being queued first."""
+    # Queuing is needed to check watched keys, and to report a nested MULTI. It is also needed at a
+    # node that does not serve this client, which must redirect it at the first queued command.
     is_free = not client.watched.versions and client.queue is None
     is_here = client.service.node.is_leader or client.is_served_by_any_node
     return client.wire_protocol == "resp" and is_free and is_here

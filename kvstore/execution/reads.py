@@ -17,9 +17,13 @@ from kvstore.state.store import KeyValueStore, Result
 from raft.core.limits import STEP_S_MAX
 from raft.requests.pending import PendingRequest
 
-FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
-LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
-READ_COST_FACTOR: Final = 3  # to encode and send a reply takes about twice as long as to read it
+# An upper bound on the time of one fast-path GET. Such a GET need not be timed, unless the slow
+# log's threshold is below this.
+FAST_GET_S_MAX: Final = 0.001
+LOOKUP_KEYS_MAX: Final = 4096  # The most keys in one bulk lookup, which then takes about 2 ms.
+# A read costs three times its execution, because encoding and sending the reply take about twice as
+# long as the read itself.
+READ_COST_FACTOR: Final = 3
 _acl_revision_of: Final = attrgetter("acl_revision")
 
 
@@ -38,10 +42,13 @@ def execute_reads(
     machine, clock = service.machine, service.clock
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
-        now_ms = 0  # only keys that the log has expired count as gone, which is permanent
+        # The previous attempt found a key that this node's clock calls expired. Now a key counts as
+        # gone only if the log has expired it, because only that is permanent.
+        now_ms = 0
     may_wait = not (is_on_loop or machine.is_loading)
     if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
-        loading = LoadingError if barrier is None else NoPrimaryError  # no cluster is down for it
+        # A stale read needs no primary, so its error must not claim that the cluster is down.
+        loading = LoadingError if barrier is None else NoPrimaryError
         return loading(LOADING_TEXT) if machine.is_loading else ReadAgainError("the store is busy")
     try:
         if barrier is not None and service.node.is_outdated(barrier):
@@ -68,7 +75,7 @@ def execute_reads(
 
 
 def _is_admission_stale(requests: Sequence[Request]) -> bool:
-    """Whether clients have been paused, or a request's user has changed, since their admission."""
+    """Whether all clients have been paused, or a request's user has changed, since admission."""
     service = requests[0].client.service
     store = service.machine.store
     return service.pause.pauses_all or (
@@ -80,7 +87,10 @@ def _is_admission_stale(requests: Sequence[Request]) -> bool:
 def _read(
     request: Request, now_ms: int, until_s: float, *, is_stale: bool, is_on_loop: bool
 ) -> bool:
-    """Execute and time a request's commands until ``until_s``. False if the first met an expired key."""
+    """Execute and time a request's commands, and stop when ``until_s`` has passed.
+
+    Returns False if the first command found an expired key, and so has no result.
+    """
     machine, clock = request.client.service.machine, request.client.service.clock
     results: list[Result] = []
     began_s, commands, is_done = clock.now_s(), request.read_commands(), True
@@ -113,7 +123,10 @@ def _read(
 def _read_fast_path_gets(
     store: KeyValueStore, requests: Sequence[Request], now_ms: int, is_late: Callable[[], bool]
 ) -> list[Request]:
-    """Look up all fast-path GETs in bulk, until ``is_late``. Returns the requests to read one by one."""
+    """Look up the keys of all fast-path GETs in bulk, and stop when ``is_late`` returns True.
+
+    Returns the requests that have to be read one command at a time instead.
+    """
     remaining: list[Request] = []
     gets: list[Request] = []
     names: list[bytes] = []
@@ -135,8 +148,11 @@ def _read_fast_path_gets(
 def _bulk_lookup(
     store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
 ) -> list[Request]:
-    """Set each request's ``strings``. Returns those with an expired key or a value that is not a
-    short string.
+    """Look up ``names``, the keys of all these GET requests, and store the values in their
+    ``strings``.
+
+    Returns the requests that can't be answered this way, because one of their keys has expired or
+    holds something other than a short string.
     """
     slow_log = store.local.slow_log
     began_s = slow_log.clock.now_s()
@@ -164,7 +180,8 @@ def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) 
         began_s = now_s
         try:
             yield argv
-        finally:  # also if a large reply makes this the last command
+        # This also runs if the caller stops after this command because its reply is large.
+        finally:
             now_s = clock.now_s()
             totals_s[argv[0]] += now_s - began_s
             _log_if_slow(request, argv, now_s - began_s)

@@ -1,4 +1,4 @@
-"""Reply encoding in each client's protocol: RESP or plain text."""
+"""Encodes replies in each client's protocol: RESP or plain text."""
 
 from __future__ import annotations
 
@@ -37,16 +37,18 @@ from kvstore.text.manual_links import cluster_command
 
 # Reply types that are never large. They are the most common, so they are checked first.
 _SMALL: Final = frozenset({SimpleString, int, type(None)})
-# Held while encoding a large plain-text reply, which briefly needs several times its size.
+# Encoding a large plain-text reply briefly needs several times its size. This lock lets only one
+# thread do that at a time.
 _LARGE_LINE: Final = threading.Lock()
-# The codes of temporary errors and unknown outcomes. Those of forwarded scripts have no other mark.
+# The codes of temporary errors and of unknown outcomes. They are recognized by code, because the
+# error of a script that ran at the primary arrives here without its class.
 _RESUMABLE_CODES: Final = frozenset(
     ("LOADING", "CLUSTERDOWN", "MOVED", "BUSY", "UNKNOWN", "RESUME")
 )
 
 
 class LoadingError(NoPrimaryError):
-    """NoPrimaryError as LOADING, for Redis clients that have not requested the cluster's slot map.
+    """The error LOADING, which replaces CLUSTERDOWN for clients that don't use Redis Cluster.
 
     Applications such as Celery workers exit on CLUSTERDOWN, but retry on LOADING.
     """
@@ -66,7 +68,7 @@ def error_for_client(client: Client, error: KVError) -> KVError:
 
 
 def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes:
-    """Encode the reply to a command. An empty ``argv`` selects no command-specific format."""
+    """Encode the reply to a command. With an empty ``argv``, no command-specific format is used."""
     if isinstance(reply, KVError):
         reply = error_for_client(client, reply)
         if client.session_mode is not None:
@@ -78,13 +80,17 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
 
 
 def is_resumable(reply: Reply) -> bool:
-    """Whether this is an error after which a batch session tries again, preferably elsewhere."""
+    """Whether this is a temporary error, after which a failover client resumes its batch elsewhere."""
     is_final = isinstance(reply, BadRequestError | MovedAwayError)
     return isinstance(reply, KVError) and reply.resp_code in _RESUMABLE_CODES and not is_final
 
 
 def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
-    """Replace a temporary error with RESUME, and close: the rest of the batch must not overtake."""
+    """Replace a temporary error with RESUME, and close the connection after it.
+
+    The client then reconnects and sends the rest of its batch again. If the connection stayed open,
+    later commands of the batch would execute before the failed one.
+    """
     if error.resp_code == BatchExpiredError.resp_code:
         client.close_after_reply()
     elif is_resumable(error):
@@ -103,7 +109,9 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
             with _LARGE_LINE:
                 line = encode(client, argv, reply, revision)
             yield _record_large(client, argv, line)
-        elif isinstance(reply, LazyReply | ChunkedList):  # a copy for each client
+        # Encoding these replies makes a copy of the data for each client, so that memory is
+        # reserved first.
+        elif isinstance(reply, LazyReply | ChunkedList):
             budget = client.service.request_budget
             build = partial(_build_long_reply, client, reply)
             yield _record_large(client, argv, budget.build_reply(client, build))
@@ -113,7 +121,7 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
 
 
 def _record_large(client: Client, argv: Argv, reply: Encoded) -> Encoded:
-    """Record a reply that may be large for TOP, and return it."""
+    """Return the encoded reply. If it is large, record it for the TOP command."""
     size_bytes = sum(map(len, reply)) if isinstance(reply, ChunkedBytes) else len(reply)
     if argv and size_bytes > REPLIES_BYTES_MAX:
         args = truncated_args(registry.unwrap_session(argv))
@@ -127,7 +135,7 @@ def _build_long_reply(client: Client, reply: Reply) -> ChunkedBytes:
 
 
 def _hash_slot(argv: Argv) -> int:
-    """The hash slot that MOVED names for cluster clients; there is one shard with all slots."""
+    """Return the hash slot for a MOVED error. The cluster has one shard, which holds all slots."""
     argv = registry.unwrap_session(argv)
     keys = registry.keys_of(registry.lookup(argv), argv)
     return registry.crc16_slot(keys[0]) if keys else 0

@@ -1,7 +1,7 @@
-"""``Request``: the commands of one client that execute together, on either request path.
+"""``Request``: the commands of one client that execute together.
 
-``pipeline.py`` builds requests from received commands, ``engine.py`` executes them, and the
-caller sends the replies.
+``pipeline.py`` builds requests from received commands, ``engine.py`` executes them, and the caller
+sends the replies.
 """
 
 from __future__ import annotations
@@ -25,23 +25,27 @@ from kvstore.state.store import Result
 from kvstore.state.transactions import ExecAbortError, QueuedCommand, Watched, encode_exec
 from raft.core.errors import RaftError
 
-# Where a request goes: to the log, the store, the script worker, or the wait queues. A "call" is a
-# local command, which does not touch the store.
+# The kind says where a request goes: "write" to the log, "read" to the store, "script" to the
+# script worker, and "wait" to the queues of blocked clients. A "call" is a local command, which
+# does not touch the store.
 RequestKind = Literal["write", "read", "script", "wait", "call"]
 
 _WRITING_KINDS: Final = ("write", "script")
-# The store's errors for any write, whatever its command.
+# The store can refuse any write with these errors, whatever the command is.
 _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
-# A placeholder result: the client thread has yet to run this command. It counts as a large reply,
-# so that no other thread tries to send it.
+# The placeholder result of a command that the client's thread has yet to run. It counts as a large
+# reply, so that no other thread tries to send it.
 NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
 
 
 class ReplyTarget(Protocol):
-    """The connection that receives a batched request's results. Called on any thread; must not block."""
+    """The connection that gets the results of a request in the event loop's batch.
+
+    Its methods may be called on any thread, and must not block.
+    """
 
     def send_results(self, request: Request) -> None:
         """Send the replies. Commands without a result have yet to run: see ``NOT_DONE``."""
@@ -53,8 +57,8 @@ class ReplyTarget(Protocol):
 class Request:
     """One or more commands of a client that execute as a unit.
 
-    ``argvs`` holds their arguments. Fast-path SETs and GETs stay in columnar form, so a whole
-    pipeline costs no more here than one command.
+    ``argvs`` holds the arguments of each command. Fast-path SETs and GETs stay in columnar form, as
+    one list of keys and one of values, so a whole pipeline costs no more here than one command.
     """
 
     __slots__ = (
@@ -62,10 +66,10 @@ class Request:
         *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
         *("ack_before_apply", "has_expired_key", "is_local", "cost_s"),
     )
-    watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
-    reads_count = calls_count = 0  # reads and local commands between the writes
-    frame: Sequence[Argv] = ()  # the MULTI and EXEC around the commands, if any
-    members: Sequence[Request] = ()  # see ``TransactionPipeline``
+    watched: Watched = MappingProxyType({})  # The WATCHed keys, with their expected versions.
+    reads_count = calls_count = 0  # The numbers of reads and local commands between the writes.
+    frame: Sequence[Argv] = ()  # The MULTI and EXEC around the commands, if any.
+    members: Sequence[Request] = ()  # Only a ``TransactionPipeline`` has members.
 
     def __init__(
         self,
@@ -77,30 +81,38 @@ class Request:
         self.client = client
         self.argvs = argvs
         self.kind = kind
-        self.reply_target = reply_target  # receives the results if no thread waits for them
+        # This connection gets the results. It is None if the client's thread waits for them.
+        self.reply_target = reply_target
         self.database = client.database
-        self.acl_revision = client.acl_revision  # under which it was admitted
-        # In a batch session, the tags that make its commands execute once: see ``_find_tags``.
+        # The revision of the ACL under which the request was admitted.
+        self.acl_revision = client.acl_revision
+        # In a batch session, each command has a tag that makes it execute only once, even if the
+        # client sends it again after a failover.
         self.tags: Sequence[BatchTag | None] = ()
         if client.session_mode is not None and kind != "read":
             self.tags = self._find_tags()
-        self.size = len(argvs)  # the number of log commands, and of results
-        self.size_bytes = 0  # in a batch: an upper bound on what it adds to the log
-        self.cost_s = 0.0  # see ``request_cost_s``; 0 until it is estimated
-        # For a prefix of the commands; the rest have yet to run.
+        self.size = len(argvs)  # The number of commands in the log, and of results.
+        # An upper bound on the bytes that the request adds to the log. It is 0 if it was not
+        # computed.
+        self.size_bytes = 0
+        self.cost_s = 0.0  # The estimated processor time, or 0 until ``request_cost_s`` is called.
+        # The results of the first commands. Any commands after those have yet to run.
         self.results: Sequence[Result] = ()
-        self.error: KVError | None = None  # set if the whole request failed
-        self.is_fast_path = False  # it is columnar, and every command succeeded
-        # The values that fast-path GETs found. They have no ``results``.
+        self.error: KVError | None = None  # It is set if the whole request has failed.
+        self.is_fast_path = False  # True if the commands are columnar, and all have succeeded.
+        # The values that fast-path GETs have found. Such a request has no ``results``.
         self.strings: Sequence[bytes | None] = ()
-        self.was_monitored = False  # already sent to MONITOR clients
-        self.failure: RaftError | KVError | None = None  # why the last attempt gave no results
-        self.ack_before_apply = False  # see ``can_ack_before_apply``
-        self.is_local = False  # this node answers it even without a primary
-        self.has_expired_key = False  # the last attempt at a read found one
+        self.was_monitored = False  # The commands have already been sent to MONITOR clients.
+        # Why the last attempt gave no results. Unlike ``error``, this may be followed by a retry.
+        self.failure: RaftError | KVError | None = None
+        self.ack_before_apply = False  # The writes are answered before they are applied.
+        self.is_local = False  # This node answers it from its own data, even without a primary.
+        self.has_expired_key = False  # The last attempt at this read found an expired key.
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
-        """Return a tag for each of ``argvs``. Raises ProtocolError rather than leave a write without."""
+        """Return the batch session's tag for each command. Raises ProtocolError if a write has
+        none.
+        """
         return tags_of(self.argvs, self.client.protocol)
 
     def can_ack_before_apply(self) -> bool:
@@ -108,7 +120,7 @@ class Request:
         return (
             self.kind == "write"
             and type(self) is Request
-            and not self.tags  # its session may refuse it
+            and not self.tags  # A batch session may still refuse the write.
             # A plain-text reply has the revision, which is known only once the write is applied.
             and self.client.wire_protocol != "lines"
             # A tracking client gets the invalidation for its own write with the reply.
@@ -117,13 +129,16 @@ class Request:
         )
 
     def enveloped_commands(self) -> list[Write]:
-        """Return each command with its envelope, as the log and the script worker expect."""
+        """Return each command with its envelope, which holds its database and any session tags.
+
+        The log and the script worker both expect this form.
+        """
         writes = self.client.service.proposer.with_envelopes(self.argvs, self.database)
         return [*map(with_batch_tag, writes, self.tags)] if self.tags else writes
 
     @property
     def steps(self) -> Sequence[int]:
-        """The number of commands in each atomic step of a script request: see ``ScriptRequest``."""
+        """The number of commands in each step of a script request. Each step executes atomically."""
         return [1] * len(self.argvs)
 
     def log_commands(self) -> list[Write]:
@@ -144,16 +159,21 @@ class Request:
         self.results = results
 
     def set_script_replies(self, replies: Sequence[Reply] | None) -> None:
-        """Store the script worker's replies to the first steps. None means that a watched key changed."""
+        """Store the script worker's replies, which may cover only the first steps of the request.
+
+        None means that a watched key has changed, which only a transaction can get.
+        """
         assert replies is not None
         self.results = [(reply, 0) for reply in replies]
 
     def fail_step(self, step: int, error: KVError) -> None:
-        """Fail one step. Nothing took effect, and the other steps can run again without it."""
+        """Give one step of a script request an error. Nothing took effect, so the others can run
+        again.
+        """
         self.results = [*repeat(NOT_DONE, step), (error, 0)]
 
     def fail_scripts(self, error: KVError) -> None:
-        """Fail the scripts because none can run. Nothing took effect."""
+        """Give the request an error because none of its scripts can run. Nothing took effect."""
         self.error = error
 
     def commands_with_specs(self) -> Iterable[tuple[CommandSpec, Argv]]:
@@ -178,11 +198,14 @@ class Request:
         return self.argvs
 
     def replies(self) -> Sequence[Result]:
-        """Return the replies to a prefix of ``sent_commands``."""
+        """Return the replies so far. They belong to the first commands of ``sent_commands``."""
         return self.results if self.error is None else [(self.error, 0)] * len(self.argvs)
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
-        """The executed commands that count as key access, by database. Scripts report their own."""
+        """Return, by database, the executed commands that count as key accesses for LRU and LFU.
+
+        Scripts are left out, because the script worker reports their accesses.
+        """
         if self.kind == "script":
             return ()
         # Avoid slicing, which would lose the columnar form.
@@ -242,7 +265,7 @@ class MixedPipeline(Request):
                 yield [(reply, 0) for reply in found]
             elif isinstance(found, KVError) and not found.definite:
                 yield [(found, 0)] * len(group)
-            else:  # a local command, or a read without a result
+            else:  # This is a local command, or a read that got no result.
                 yield [NOT_DONE] * len(group)
 
     def enveloped_commands(self) -> list[Write]:
@@ -275,7 +298,7 @@ class MixedPipeline(Request):
         return [(self.error, 0) if has_failed else NOT_DONE for has_failed in self._failed_flags()]
 
     def _failed_flags(self) -> Iterator[bool]:
-        """For each command, whether ``error`` is its reply. The others can still run."""
+        """Yield for each command whether ``error`` is its reply. The other commands can still run."""
         is_unknown = self.error is not None and not self.error.definite
         return (kind in _WRITING_KINDS or (is_unknown and kind == "read") for kind in self._kinds)
 
@@ -307,7 +330,7 @@ class TransactionPipeline(Request):
         self.size = sum(member.size for member in members)
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
-        return ()  # the members have them
+        return ()  # Each member has its own tags.
 
     def enveloped_commands(self) -> list[Write]:
         return [each for member in self.members for each in member.enveloped_commands()]
@@ -343,7 +366,7 @@ class TransactionPipeline(Request):
             step -= len(member.steps)
 
     def fail_scripts(self, error: KVError) -> None:
-        for member in self.members:  # members without scripts have yet to run
+        for member in self.members:  # Members without scripts have yet to run.
             if member.kind == "script":
                 member.fail_scripts(error)
 
@@ -379,7 +402,7 @@ class Transaction(Request):
     def __init__(
         self, client: Client, queued: Sequence[QueuedCommand], watched: Watched, exec_argv: Argv
     ) -> None:
-        """``exec_argv`` is the EXEC as the client sent it. In a batch session it has the tag."""
+        """``exec_argv`` is the EXEC as the client sent it. In a batch session, it carries the tag."""
         self._exec_argv = exec_argv
         is_kept = client.session_mode is not None and precedes_write(exec_argv)
         kind: RequestKind = "write" if is_kept else "read"
@@ -394,14 +417,16 @@ class Transaction(Request):
         self.watched = watched
         self._is_single = kind == "write" and len(queued) == 1 and not (watched or self.tags)
         self.size = 1
-        self.watch_failed = False  # a watched key changed, so nothing ran
+        self.watch_failed = False  # A watched key has changed, so nothing ran.
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
         return tags_of([self._exec_argv], self.client.protocol)
 
     def enveloped_commands(self) -> list[Write]:
         writes = [each.write for each in self.queued]
-        if self.tags and writes:  # in a script request, a step has the tag of its first command
+        # In a script request, the transaction is one step, and a step's tag goes on its first
+        # command.
+        if self.tags and writes:
             writes[0] = with_batch_tag(writes[0], self.tags[0])
         return writes
 
@@ -439,7 +464,8 @@ class Transaction(Request):
         self._set_exec_reply(None if replies is None else [*replies], 0)
 
     def fail_step(self, step: int, error: KVError) -> None:
-        is_oom = error.resp_code == OutOfMemoryError.resp_code  # also if the primary has sent it
+        # Compare codes: an error from the primary has lost its class.
+        is_oom = error.resp_code == OutOfMemoryError.resp_code
         self.error = ExecAbortError.because_of(error) if is_oom else error
 
     def commands_with_specs(self) -> Iterable[tuple[CommandSpec, Argv]]:
@@ -480,16 +506,16 @@ class PipelinedTransaction(Transaction):
 
     def replies(self) -> Sequence[Result]:
         if not (self.results or self.error):
-            return ()  # the client thread has yet to run it
+            return ()  # The client's thread has yet to run the transaction.
         reply = self.error or [each for each, _ in self.results]
         return [(OK, 0), *[(_QUEUED, 0)] * len(self.argvs), (reply, 0)]
 
 
 class QueuedTransaction(Transaction):
-    """A transaction that was queued command by command, so that only EXEC is unanswered.
+    """A transaction that was queued command by command, so that only its EXEC is unanswered.
 
-    The client's queue stays until ``finish`` has made EXEC's reply. So its thread can take over a
-    transaction that the event loop has not run.
+    The client keeps its queue until ``finish`` has built the reply to EXEC. If the event loop does
+    not run the transaction after all, the client's thread can therefore take it over.
     """
 
     __slots__ = ("_finish",)
@@ -503,7 +529,7 @@ class QueuedTransaction(Transaction):
     ) -> None:
         super().__init__(client, queued, client.watched.versions, exec_argv)
         self._finish = finish
-        self.was_monitored = True  # ``finish`` sends the commands to MONITOR, in order
+        self.was_monitored = True  # ``finish`` sends the commands to MONITOR, in order.
 
     def sent_commands(self) -> Sequence[Argv]:
         return [self._exec_argv]
@@ -513,12 +539,15 @@ class QueuedTransaction(Transaction):
 
     def replies(self) -> Sequence[Result]:
         if not (self.results or self.error or self.watch_failed):
-            return ()  # the client thread has yet to run it
+            return ()  # The client's thread has yet to run the transaction.
         return [(self._finish(self), 0)]
 
 
 class PopAck(Request):
-    """ONCE ACK or NACK. The client's caller gets the element only with the reply to its ACK."""
+    """ONCE ACK or ONCE NACK, with which a failover client confirms or returns a popped element.
+
+    The client library passes the element to the application only after it has the reply to its ACK.
+    """
 
     __slots__ = ()
 
@@ -532,7 +561,7 @@ class PopAck(Request):
 
 
 class Watch(Request):
-    """WATCH: a read of its keys' versions."""
+    """A WATCH command, which executes as a read of its keys' versions."""
 
     __slots__ = ()
 
@@ -544,7 +573,9 @@ class Watch(Request):
         return [encode_exec((envelope, [b"VERSION", key]) for key in self.argvs[0][1:])]
 
     def set_results(self, results: Sequence[Result]) -> None:
-        """Register the keys. If the read has succeeded, the caller still holds the store lock."""
+        """Register the keys as watched. If the read has succeeded, the caller still holds the store
+        lock.
+        """
         ((versions, _),) = self.results = results
         if isinstance(versions, list):
             machine, watched = self.client.service.machine, self.client.watched
@@ -552,7 +583,9 @@ class Watch(Request):
                 assert isinstance(version, int)
                 machine.watch_locked(watched, self.database, key, version)
             reply = OK
-            if self.client.session_mode is not None:  # to compare after a move to another node
+            # A failover client gets the versions, so that it can tell at another node whether the
+            # keys have changed.
+            if self.client.session_mode is not None:
                 reply = SimpleString("OK " + ",".join(map(str, versions)))
             self.results = [(reply, 0)]
 

@@ -1,11 +1,11 @@
-"""Estimates of the processor time that a request will take, for ``kvstore/overload/fair_queue.py``.
+"""Estimates the processor time that a request will take, for ``kvstore/overload/fair_queue.py``.
 
-A command costs a fixed amount, something for each argument and byte, and the time that it executes.
-The arguments do not tell that time, so it is measured. For a write or script, it is the node's recent
-mean for that command. For a read, it is what this client's last reads have taken:
-one client's HGETALL may return three fields, and another's a thousand.
+A command costs a fixed amount, a little for each argument and byte, and its execution time. The
+execution time can't be told from the arguments, so it is measured. For a write or a script, the
+estimate is this node's recent mean for that command. For a read, it is the time of this client's
+last reads, because one client's HGETALL may return three fields, and another's a thousand.
 
-The constants are those of a slow core. Only their order of magnitude matters.
+The constants fit a slow core. Only their order of magnitude matters.
 """
 
 from __future__ import annotations
@@ -21,31 +21,37 @@ from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 
-COMMAND_S: Final = 45e-6  # to parse it, admit it, log it, count it and answer it
-SIMPLE_COMMAND_S: Final = 12e-6  # if it shares its admission with others
-COLUMNAR_COMMAND_S: Final = 5e-6  # a plain SET or GET on the fast path, with its execution
+# The fixed cost of a command: to parse, admit, log, count and answer it.
+COMMAND_S: Final = 45e-6
+SIMPLE_COMMAND_S: Final = 12e-6  # The fixed cost of a command that skips admission.
+COLUMNAR_COMMAND_S: Final = 5e-6  # The whole cost of a SET or GET on the fast path.
 ARGUMENT_S: Final = 1e-6
 BYTE_S: Final = 2e-9
-# A secondary does not run the scripts that write, and so does not know their time.
+# The time that is assumed for a script without a measurement. A secondary does not run scripts that
+# write, so it never learns their time.
 UNMEASURED_SCRIPT_S: Final = 500e-6
-# Of a script's time. It runs in the worker process, where it delays only writes and other scripts.
-# And a script batch has a fixed cost of several commits, so a short one would waste most of its time.
+# Only this share of a script's time counts. Scripts run in the worker process, where they delay
+# only writes and other scripts. Also, each batch of scripts costs as much as several commits, so
+# small batches would waste most of their time.
 SCRIPT_WEIGHT: Final = 0.4
-# Up to this cost, a request needs no turn. The second limit is for a single write or script, whose
-# estimate may be that of other clients' calls.
+# A request up to this cost does not wait in the fair queue. A single write or script has the higher
+# limit, because its estimate may come from other clients' more expensive calls.
 SHORT_S: Final = 0.0003
 SHORT_WRITE_S: Final = 0.002
-# An input of this size is short whatever it holds, so its lines need not be counted.
+# An input of at most this size is cheap to parse whatever it holds, so it needs no estimate.
 SHORT_INPUT_BYTES: Final = int(SHORT_S / ARGUMENT_S)
 
 
 def parse_cost_s(client: Client, data: bytes) -> float:
-    """The estimate for parsing received bytes. A line is a command in plain text, and less in RESP."""
+    """Estimate the time to parse received bytes, from their number of lines.
+
+    In the plain-text protocol a line is a whole command. In RESP it is part of one argument.
+    """
     return data.count(b"\n") * (SIMPLE_COMMAND_S if client.wire_protocol == "lines" else ARGUMENT_S)
 
 
 def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: int) -> float:
-    """The estimate for one command, whose arguments have ``size_bytes`` in all."""
+    """Estimate the time for one command, whose arguments have ``size_bytes`` in all."""
     means_s = client.service.machine.slow_log.command_times.means_s
     if "read" in spec.flags:
         executes_s = client.flow.read_s
@@ -59,9 +65,10 @@ def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: in
 def first_quantum(
     client: Client, commands: Sequence[ParsedRequest], kind: str
 ) -> tuple[int, float]:
-    """How many of these simple commands make the client's next request, and what they cost.
+    """Return how many of these commands go into the client's next request, and their estimated
+    time.
 
-    It ends before an invalid one.
+    The request ends when it has reached the fair queue's quantum, or before an invalid command.
     """
     quantum_s = client.service.fair_queue.quantum_for(client.flow) if len(commands) > 1 else 0.0
     mean_s = client.service.machine.slow_log.command_times.means_s.get
@@ -78,7 +85,7 @@ def first_quantum(
 
 
 def request_cost_s(request: Request) -> float:
-    """The estimate for a request. That of a pipeline was made while it was split."""
+    """Return the estimated time for a request, and store it in ``cost_s`` if that is not set yet."""
     if not request.cost_s:
         if type(request.argvs) in FAST_PATH_TYPES:
             request.cost_s = COLUMNAR_COMMAND_S * request.size
@@ -89,7 +96,7 @@ def request_cost_s(request: Request) -> float:
 
 
 def is_short(request: Request) -> bool:
-    """Whether a request may go without a turn. Afterwards it has its ``cost_s``."""
+    """Whether a request is cheap enough to bypass the fair queue. This also sets its ``cost_s``."""
     cost_s = request.cost_s or request_cost_s(request)
     is_one_write = request.kind != "read" and len(request.argvs) == 1
     return cost_s <= (SHORT_WRITE_S if is_one_write else SHORT_S)

@@ -1,14 +1,16 @@
-"""Request accounting: statistics, samples for TOP, MONITOR, key access (LRU/LFU), and claims to the
-consumer reserve. Any thread.
+"""Request accounting: statistics, samples for TOP, MONITOR, and key accesses for LRU and LFU.
 
-Rule 1: each request is recorded here exactly once, whichever request path it took. So it appears in
-all of the counters, MONITOR and the key access data, or in none.
+It also notes which clients have taken jobs from a queue, because those may still write to a full
+node (``kvstore/memory/consumer_reserve.py``). Any thread may call it.
+
+Rule 1: each request is recorded here exactly once, whichever route it took. So it appears in the
+counters, in MONITOR and in the key accesses, or in none of them.
 Rule 2: requests that finish together are recorded together. A fast-path pipeline costs as much as
 one command.
 Rule 3: the event loop answers reads before it records them, so their clients don't wait for that.
 
-``record_arrival`` records what must be visible as soon as a request arrives, however long it then
-takes.
+``record_arrival`` records the few things that must be visible as soon as a request arrives, however
+long it then takes.
 """
 
 from __future__ import annotations
@@ -58,19 +60,24 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
 _SUCCESS_TYPES: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
 _size_of: Final = attrgetter("size")
 _members_of: Final = attrgetter("members")
-_ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
+# Matches an error reply that a script has returned, and captures its error code.
+_ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")
 
 
 def record_completion(
     service: Service, requests: Sequence[Request], began_s: float, last_index: int = 0
 ) -> None:
-    """Record requests that ran together from ``began_s``. ``last_index`` is their log index, if any."""
+    """Record requests that began at ``began_s`` and have finished together.
+
+    ``last_index`` is the log index of their last entry, or 0 if they have none.
+    """
     if not requests:
         return
     service.fair_queue.record_served(requests[0].client.flow)
     if len(requests) > 1:
         service.fair_queue.record_served(requests[-1].client.flow)
-    is_script = requests[0].kind == "script"  # timed by ``ScriptStats.record_latency``
+    # The latency of scripts is recorded by ``ScriptStats.record_latency`` instead.
+    is_script = requests[0].kind == "script"
     reads_count, writes_count, others = _record_fast_path(service, requests)
     if others:
         if any(map(_members_of, others)):
@@ -98,7 +105,7 @@ def record_completion(
 
 
 def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> None:
-    """Record the samples that are due, each of a random one of these commands."""
+    """Record the samples for TOP that are due. Each is a command drawn at random from the requests."""
     ends, random = [*accumulate(map(_size_of, requests))], recent.rng.random
     for weight in recent.request_sampler.take_weights():
         request = requests[min(bisect(ends, random() * ends[-1]), len(ends) - 1)]
@@ -107,7 +114,7 @@ def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> Non
         if type(argvs) in FAST_PATH_TYPES:
             names = argvs.keys  # type: ignore[attr-defined]
             keys = (truncated_arg(names[int(random() * len(names))]),)
-        elif argvs:  # a transaction may be empty
+        elif argvs:  # A transaction may be empty.
             argv = argvs[int(random() * len(argvs))]
             if argv[0] == b"MEMORY" and _stats_name(argv) in TOOL_COMMANDS:
                 continue
@@ -119,7 +126,7 @@ def _sampled_keys(argv: Argv) -> tuple[bytes, ...]:
     try:
         argv = registry.unwrap_session(argv)
         keys = registry.keys_of(registry.lookup(argv), argv)
-    except KVError:  # it has failed for its arguments
+    except KVError:  # The command's arguments are invalid, so it has no keys.
         return ()
     return (*{*map(truncated_arg, keys[:SAMPLED_KEYS_MAX])},)
 
@@ -127,7 +134,7 @@ def _sampled_keys(argv: Argv) -> tuple[bytes, ...]:
 def _record_sample(
     recent: RecentActivity, weight: int, client: Client, database: int, keys: Sequence[bytes]
 ) -> None:
-    user = client.user  # another thread may change it meanwhile
+    user = client.user  # Read it once, because another thread may change it.
     fields = weight, client.socket.address, client.name, user.name if user else "", database, keys
     recent.current.samples.append(RequestSample._make(fields))
 
@@ -135,7 +142,10 @@ def _record_sample(
 def _record_fast_path(
     service: Service, requests: Sequence[Request]
 ) -> tuple[int, int, list[Request]]:
-    """Record the fast-path requests in bulk. Returns their read and write counts, and the other requests."""
+    """Record the fast-path requests in bulk.
+
+    Returns their numbers of reads and of writes, and the requests that are not on the fast path.
+    """
     key_access, others = service.machine.local.key_access, []
     used: defaultdict[int, list[bytes]] = defaultdict(list)
     reads_count = writes_count = 0
@@ -148,7 +158,9 @@ def _record_fast_path(
         else:
             writes_count += request.size
             if not key_access.is_lfu:
-                continue  # a key's version already gives the time of its last write
+                # LRU needs no record of a write, because a key's version gives the time of its last
+                # write.
+                continue
         if request.client.touches_keys:
             used[request.database] += request.argvs.keys  # type: ignore[attr-defined]
     for database, keys in used.items():
@@ -164,8 +176,8 @@ def _record_slow_path_requests(service: Service, requests: Sequence[Request]) ->
     """Record requests that are not on the fast path. Returns their read and write counts."""
     reads_count = writes_count = 0
     key_access = service.machine.local.key_access
-    names: list[str] = []  # of each successful command
-    accesses: defaultdict[int, list[Argv]] = defaultdict(list)  # by database
+    names: list[str] = []  # One entry for each successful command.
+    accesses: defaultdict[int, list[Argv]] = defaultdict(list)  # The commands, by database.
     for request in requests:
         _count_results(request, names)
         if request.kind == "write":
@@ -200,13 +212,13 @@ def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
     """Yield the requests, replacing each ``TransactionPipeline`` with its members."""
     for request in requests:
         for member in request.members or (request,):
-            if member.error is not None:  # only this member failed
+            if member.error is not None:  # Only this member has failed.
                 record_rejection(member.client, member.failed_commands(), member.error)
             yield member
 
 
 def _count_results(request: Request, names: list[str]) -> None:
-    """Append the names of successful commands to ``names``, and count the rest directly."""
+    """Append the name of each successful command to ``names``, and count the failed ones directly."""
     commands, results = request.argvs, request.results
     # Commands without a result are recorded later.
     for argv, result in zip(commands, results):  # noqa: B905  # ``strict`` costs as much as a command
@@ -215,7 +227,8 @@ def _count_results(request: Request, names: list[str]) -> None:
         if type(reply) is EncodedReply:
             is_success = not reply.data.startswith(b"-")
         if is_success:
-            # SESSION has no keys, and counts under the name of the command inside.
+            # Most commands count under the name in their spec. Subcommands do not, and neither does
+            # SESSION, which has no keys and counts as the command that it wraps.
             if type(argv) is Command and argv.keys and not argv.spec.subcommands:
                 names.append(argv.spec.name)
             else:
@@ -231,7 +244,8 @@ def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float
     name = _stats_name(argv)
     client.service.statistics.record_cpu_time(name, busy_s)
     _count_reply(client, name, reply)
-    if name == "ONCE|PROBE":  # every proxy sends it once a second
+    # Every proxy sends this once a second, so hide it from MONITOR and TOP.
+    if name == "ONCE|PROBE":
         return
     client.feed_monitors([argv])
     if name in TOOL_COMMANDS:

@@ -1,16 +1,17 @@
-"""ONCE RESUME: continues a batch that its client began on another connection.
+"""ONCE RESUME: continues a batch of commands that a client began on another connection.
 
-The node commits a fence, after which no earlier attempt can execute anything more. The session then
-says how far they got. Up to there the kept replies are replayed, and the rest executes as usual.
+The node first commits a *fence*: a log entry after which no earlier attempt at the batch can
+execute anything more. The client's session then says how far those attempts got. Up to that
+position the stored replies are sent again, and the rest of the batch executes as usual.
 
-Rule 1: no store command executes at a position that an earlier attempt has passed. Without a kept
-reply it had been refused, or had timed out. To execute it now would reorder the batch.
+Rule 1: a command for the store never executes at a position that an earlier attempt has passed. If
+it has no stored reply, it was refused or timed out, and executing it now would reorder the batch.
 Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
-Rule 3: a reply claims only what the session proves. If this node has discarded the replies, a
-request before ``done_count`` may have been executed or refused.
-Rule 4: a read whose reply was too large to keep is executed again if its keys are unchanged.
+Rule 3: a reply claims only what the session proves. If this node has discarded the stored replies,
+it can't tell whether a command before ``done_count`` was executed or refused, and says so.
+Rule 4: a read whose reply was too large to store is executed again if its keys are unchanged.
 
-Runs on the client's thread. ``kvstore/client_state/batch_session.py`` has the wire protocol.
+This runs on the client's thread. ``kvstore/client_state/batch_session.py`` has the wire protocol.
 """
 
 from __future__ import annotations
@@ -35,19 +36,19 @@ from kvstore.state.read_versions import versions_digest
 
 
 class ReplyLostError(KVError):
-    """An earlier attempt has passed the request, but its reply was not kept."""
+    """The request was processed over an earlier connection, but its reply was not stored."""
 
     resp_code = "REPLYLOST"
 
 
-# Clients tell these two apart by the words "was executed once".
+# Clients tell the next two errors apart by the words "was executed once".
 _EXECUTED: Final = "the request was executed once, but its reply was not kept"
 _UNKNOWN: Final = "the reply was not kept: the request took effect once or not at all"
 _NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
 
 
 class Replay:
-    """What the earlier attempts at a batch have done."""
+    """The progress and the stored replies of the earlier attempts at a batch."""
 
     def __init__(
         self,
@@ -56,12 +57,16 @@ class Replay:
         read_versions: Mapping[int, bytes] | None = None,
     ) -> None:
         self.done_count = done_count
-        self._replies = replies  # see ``BatchSession.replies``
+        # The stored replies by position in the batch, or None if this node has discarded them.
+        self._replies = replies
         self._read_versions = {**(read_versions or {})}
 
     @classmethod
     def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
-        """Commit the fence, and read the session. Raises KVError or RaftError."""
+        """Fence off the earlier attempts at a batch, and return how far they got.
+
+        Raises KVError or RaftError.
+        """
         service = client.service
         numbers = (b"%d" % number for number in (header.session, header.batch, header.attempt))
         pending = service.proposer.propose([(NO_ENVELOPE, [b"FENCE", *numbers])])
@@ -83,7 +88,10 @@ class Replay:
         transactions: TransactionHandler,
         executor: TransactionExecutor,
     ) -> Iterator[Encoded]:
-        """Yield the reply to each (position, item) before ``done_count``."""
+        """Yield the replies to commands that earlier attempts have processed.
+
+        ``items`` holds each command with its position in the batch.
+        """
         for position, item in items:
             if client.is_closing:
                 return
@@ -98,7 +106,9 @@ class Replay:
                 yield encode(client, [], reply)
             else:
                 yield from execute([item])
-                if name == b"WATCH":  # it has missed whatever changed since the first attempt
+                # The new WATCH can't know what has changed since the first attempt, so its EXEC
+                # must fail.
+                if name == b"WATCH":
                     client.fail_watch()
 
     def _read_again(
@@ -108,7 +118,11 @@ class Replay:
         read: Argv,
         execute: Callable[[Sequence[ParsedRequest]], Iterator[Encoded]],
     ) -> Sequence[Encoded]:
-        """Rule 4. The versions are compared after the read, so they held during it too."""
+        """Execute a read again, because its first reply was too large to store.
+
+        The new reply is valid only if the keys still have the versions that they had then. The
+        versions are compared after the read, which proves that they also held during it.
+        """
         service, reply = client.service, [*execute([[*read]])]
         now_ms = service.node.cluster_clock.now_ms()
         with service.machine.lock, (store := service.store).viewed_at(now_ms):
@@ -118,13 +132,17 @@ class Replay:
         return [encode(client, [], ReplyLostError(_EXECUTED))]
 
     def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
-        """The reply to a command outside MULTI; None if it is to execute, or be refused, as usual."""
+        """Return the reply that a command outside MULTI got in an earlier attempt.
+
+        Returns None if the command does not touch the store, and is to execute again.
+        """
         if isinstance(item, KVError):
             return None
         spec = admission.check_request(client, item)
         is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
         if is_ack and (self._replies is None or position in self._replies):
-            # The state knows better: the element may have been requeued since.
+            # Ignore the stored reply and ask the store, because the popped element may have been
+            # requeued since.
             with client.service.machine.lock:
                 batches = client.service.store.sessions.batches
                 return int(batches.is_pop_settled(int(item[2]), int(item[3])))
@@ -138,7 +156,8 @@ class Replay:
         if isinstance(spec, KVError):
             return spec
         if may_block(spec, item):
-            # A pop without a kept reply got nothing. What XREAD got is never in the log.
+            # A blocking pop without a stored reply got no element. The result of a blocking XREAD
+            # is never in the log, so it is unknown.
             return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
 

@@ -1,10 +1,10 @@
 """The retry policy, and the runner that applies it on a thread that may block.
 
-Rule 1: a write gets a definite error only if it was not proposed (promise G4).
-Rule 2: while no primary is known, a request is held briefly instead of refused. So a failover is a
-pause, not an error.
+Rule 1: a write gets a definite error, which means "not done", only if it was not proposed.
+Rule 2: while no primary is known, a request is held briefly instead of refused. So a client sees a
+short failover as a pause.
 Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
-Rule 4: a request is admitted again only a bounded number of times (promise G8).
+Rule 4: a request is admitted again only a bounded number of times, so it can't loop for ever.
 """
 
 from __future__ import annotations
@@ -41,16 +41,20 @@ from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftE
 
 PRIMARY_WAIT_S: Final = 1.5
 STALE_ADMISSION_RETRY_S: Final = 0.02
-# How many changes of users may refuse one request. Each can cost an entry as long as the request.
+# A request fails for good after this many ACL changes have each made the store refuse it. The limit
+# is needed because every attempt can add the whole request to the log again.
 USER_CHANGES_MAX: Final = 16
-PAUSE_POLL_S: Final = 5.0  # how often to check that a paused client is still connected
+PAUSE_POLL_S: Final = 5.0  # How often to check that a paused client is still connected.
 # The most arguments of a blocking command. The event loop handles each of its keys and must not
 # stall: with a million keys, a primary would be presumed dead.
 BLOCKING_ARGS_MAX: Final = 10_000
 
 
 def final_error(request: Request, waited_s: float) -> KVError | None:
-    """The error for a request whose batch has failed, or None if its client's thread is to retry."""
+    """Return the error for a request whose attempt on the event loop has failed.
+
+    Returns None if the client's thread should retry the request instead.
+    """
     failure = request.failure
     error = from_raft(failure) if isinstance(failure, RaftError) else failure
     if error is None or isinstance(error, StaleAdmissionError | ReadAgainError):
@@ -68,15 +72,16 @@ class RequestRunner:
         self._service = client.service
         self._node = client.service.node
         self._machine = client.service.machine
-        self._held_until_s: float | None = None  # the deadline for a primary to appear
+        self._held_until_s: float | None = None  # The deadline for a primary to appear.
         # The error of a command in this pipeline that timed out. Later commands get it too.
         self._refusal: KVError | None = None
-        self._is_mid_pipeline = False  # the next commands continue a pipeline that a batch began
+        # True if the next commands continue a pipeline whose first request ran on the event loop.
+        self._is_mid_pipeline = False
 
     def reset_pipeline_timeout(self) -> None:
-        """Reset the timeout for a new pipeline.
+        """Give a new pipeline its own time to wait for a primary, and forget the last one's error.
 
-        A closing client's last commands count as one pipeline, however they arrive.
+        A closing client's last commands count as one pipeline, even if they arrive separately.
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
@@ -84,12 +89,17 @@ class RequestRunner:
             self._held_until_s = self._refusal = None
 
     def refuse_rest_of_pipeline(self, error: KVError) -> None:
-        """Give the next commands the error that a batch gave to the first of their pipeline."""
+        """Make the rest of the current pipeline fail with the error that an earlier command of it
+        got.
+        """
         self._refusal, self._is_mid_pipeline = error, True
 
     @contextmanager
     def turn(self, request: Request) -> Iterator[None]:
-        """Wait for the request's turn, and hold that. The body must not wait for the client."""
+        """Wait until the fair queue lets the request run, and hold its turn for the ``with`` block.
+
+        The block must not wait for the client, because other clients are waiting for the turn.
+        """
         client, queue = self._client, self._service.fair_queue
         if not is_short(request) or request.has_long_read:
             granted: SimpleQueue[None] = SimpleQueue()
@@ -110,7 +120,7 @@ class RequestRunner:
         is_async = self._service.settings.replication == "async"
         request.ack_before_apply = is_async and request.can_ack_before_apply()
         error, attempt = request.error or self._prepare(request), partial(self._attempt, request)
-        stale_revisions: list[int] = []  # the ACL revision of each attempt that was refused
+        stale_revisions: list[int] = []  # The ACL revision of each attempt that was refused.
         while error is None:
             error = self.run_with_retry(attempt, needs_primary=not request.is_local)
             if isinstance(error, StaleAdmissionError):
@@ -125,7 +135,8 @@ class RequestRunner:
                 error = None
             else:
                 break
-        if error is not None and request.has_expired_key:  # which concerns only that command
+        # Only the first command, which found the expired key, fails. The others can still run.
+        if error is not None and request.has_expired_key:
             request.set_results([(error, 0)])
         elif error is not None:
             request.error = error
@@ -151,9 +162,10 @@ class RequestRunner:
         return None
 
     def _attempt(self, request: Request) -> None:
-        """Make one attempt. Raises its failure.
+        """Make one attempt at the request, and raise its failure if it has one.
 
-        The traceback keeps this frame, so no variable here may lead back to the failure.
+        The traceback refers to this frame. No variable here may refer to the failure, or the two
+        would form a reference cycle.
         """
         self._run_steps(request)
         if request.failure is not None:
@@ -191,18 +203,25 @@ class RequestRunner:
     # ---- Pauses, and permissions that change while a request is in flight ----
 
     def _admit_again(self, request: Request) -> KVError | None:
-        """Repeat the checks that have turned out to be stale. Returns the error, if any."""
+        """Admit a request again, after a pause or an ACL change has made the store refuse it.
+
+        Waits for the pause to end. Returns the error if the request may no longer run.
+        """
         client = self._client
         if error := self.wait_out_pause(writes=request.kind != "read"):
             return error
         error = admission.recheck_permissions(client, request.commands_with_specs())
         if request.acl_revision == client.acl_revision:
-            time.sleep(STALE_ADMISSION_RETRY_S)  # this node, or its clock, may be behind
+            # This node has not applied the change yet, or its clock is behind. Give it a moment.
+            time.sleep(STALE_ADMISSION_RETRY_S)
         request.acl_revision = client.acl_revision
         return error
 
     def _give_up(self, error: KVError, stale_revisions: Sequence[int]) -> KVError | None:
-        """Refuse a request and the rest of its pipeline with ``error``, if it has no attempt left."""
+        """Return ``error`` if the request has used up its attempts, or None if it may try again.
+
+        After giving up, the rest of the pipeline gets the same error.
+        """
         if len(stale_revisions) < STALE_ATTEMPTS_MAX and len({*stale_revisions}) < USER_CHANGES_MAX:
             return None
         self._refusal = error
@@ -227,8 +246,8 @@ class RequestRunner:
         client.update_blocked_index()
         if is_ending and client.state is not OPEN:
             return NoPrimaryError("clients are paused, and this node is closing its connections")
-        # An operator may have killed the connection meanwhile to cancel this command.
-        # And a Redis client that has closed it may have sent the command again.
+        # An operator may have killed the connection during the pause to cancel this command. Also,
+        # a Redis client that has closed the connection may have sent the command again.
         has_given_up = client.wire_protocol == "resp" and client.socket.has_peer_closed()
         if is_ending or has_given_up or not client.socket.sleep_while_connected(0):
             client.close_after_reply()
@@ -252,7 +271,8 @@ class RequestRunner:
         while True:
             has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
             if has_waited and needs_primary and not self._node.has_leader:
-                self._refusal = NoPrimaryError()  # the attempt itself might wait as long again
+                # Refuse without an attempt, which might wait for a primary just as long again.
+                self._refusal = NoPrimaryError()
             if needs_primary and self._refusal is not None:
                 return self._refusal
             try:
@@ -276,16 +296,17 @@ class RequestRunner:
         """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
         self._client.require_thread()
         if isinstance(error, AskAgainError):
-            return True  # the attempt waited, and there is a primary now
+            return True  # The attempt has already waited, and there is a primary now.
         if self._node.stall_reason:
-            return False  # other nodes serve
+            return False  # Only this node is stalled, so the client should try another.
         if self._held_until_s is None:
             self._held_until_s = self._service.clock.now_s() + PRIMARY_WAIT_S
         left_s = self._held_until_s - self._service.clock.now_s()
         if left_s <= 0:
             return False
         if self._node.wait_for_leader(left_s) is None:
-            # This node may have been elected, and wait for an old lease. Not all commands need to.
+            # This node may have been elected, and be waiting for the previous primary's lease to
+            # end. Try again in that case, because some commands need not wait for the lease.
             has_leases = self._service.settings.read_mode == "lease"
             return has_leases and self._node.is_leader and not self._node.internal.is_stopping
         time.sleep(min(0.01, left_s))
@@ -295,7 +316,7 @@ class RequestRunner:
         """Whether retrying on this node is useless for this client."""
         client = self._client
         if client.is_served_by_any_node:
-            # The client may have retried on another node by now.
+            # A client that has closed its connection may have retried on another node by now.
             return client.socket.has_peer_closed() or self._node.internal.is_stopping
         return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
 

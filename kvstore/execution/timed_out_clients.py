@@ -1,10 +1,11 @@
-"""Load shedding for clients that have timed out and closed their connections (G17).
+"""Load shedding for clients that have timed out and closed their connections.
 
-After a stall, the listen queue is full of them. To serve them would take so long that the next
-clients time out too, and the node would never recover.
+After a stall, the listen queue is full of such clients. Serving them all would take so long that
+the next clients time out too, and the node would never recover.
 
-A handshake is dropped, because it changes nothing but its own connection. A read that has waited for
-its turn is refused. Any other command executes, as in Redis: ``kvstore/system/listen_queues.py`` limits those.
+A client library's handshake (HELLO, AUTH and the like) is dropped, because it changes nothing but
+its own connection. A read that has waited in the fair queue is refused. Any other command executes,
+as in Redis. ``kvstore/system/listen_queues.py`` limits how many of those can pile up.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ PEEK_BYTES_MAX: Final = 1024
 
 
 def refuse_if_abandoned(request: Request) -> bool:
-    """Give a request that has waited, for its turn or a primary, an error if its client has left."""
+    """Set a request's error if its client has left while it waited. Returns whether it has an
+    error.
+
+    The request may have waited in the fair queue, or for a new primary.
+    """
     if request.client.disconnected_while_waiting:
         request.error = NoPrimaryError()
     elif request.kind == "read" and has_timed_out(request.client.socket.sock):
@@ -34,12 +39,15 @@ def refuse_if_abandoned(request: Request) -> bool:
 
 
 def is_abandoned_handshake(sock: socket.socket, unanswered: Sequence[ParsedRequest]) -> bool:
-    """Whether these last requests of a connection are a handshake whose client has timed out."""
+    """Whether the client has timed out, and its unanswered commands are only a handshake."""
     return bool(unanswered) and all(map(_is_handshake, unanswered)) and has_timed_out(sock)
 
 
 def has_sent_only_a_handshake(sock: socket.socket) -> bool:
-    """Whether a connection that was just accepted, and has ended, has no other request. It reads nothing."""
+    """Whether a client that left before it was accepted has sent nothing but a handshake.
+
+    This only peeks at the socket, so the data can still be read afterwards.
+    """
     try:
         data = sock.recv(PEEK_BYTES_MAX, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError:
