@@ -1,4 +1,8 @@
-"""The loop of an accepting thread. Unlike that of ``socketserver``, it does not poll for ``shutdown``."""
+"""The loop of a thread that accepts connections.
+
+The loop of ``socketserver`` wakes up regularly to check for ``shutdown``. This one sleeps until it
+is woken, so an idle node uses no processor time for it.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +20,22 @@ class AcceptLoopServer(socketserver.TCPServer):
     """A server whose accepting thread sleeps until a client connects, or until ``shutdown``."""
 
     def __init__(self, listening: socket.socket, address: tuple[str, int] = ("", 0)) -> None:
-        """Serve on a socket that is bound already: socketserver's own is IPv4 only."""
+        """Serve on a socket that is already bound. It replaces socketserver's own, which is IPv4
+        only.
+        """
         super().__init__(address, socketserver.BaseRequestHandler, bind_and_activate=False)
         self.socket.close()
         self.socket = listening
-        self._loop_ended = threading.Condition()  # guards the next two
+        self._loop_ended = threading.Condition()  # It guards the next two fields.
         self._is_shutdown_requested = False
-        self._wakeup_fd: int | None = None  # while the loop runs
+        self._wakeup_fd: int | None = None  # It is set only while the loop runs.
 
     def serve_forever(self, poll_interval: float = 0.5) -> None:
-        """Accept clients. ``service_actions`` runs after each, and again ``poll_interval`` later."""
+        """Accept clients until ``shutdown`` is called.
+
+        ``service_actions`` runs after each accept, and once more if no client follows within
+        ``poll_interval``.
+        """
         with self._loop_ended:
             if self._is_shutdown_requested:
                 return
@@ -50,7 +60,7 @@ class AcceptLoopServer(socketserver.TCPServer):
                 self._loop_ended.notify_all()
 
     def shutdown(self) -> None:
-        """End ``serve_forever`` for good, and wait for that."""
+        """Stop ``serve_forever`` permanently, and wait until it has returned."""
         with self._loop_ended:
             self._is_shutdown_requested = True
             if self._wakeup_fd is not None:

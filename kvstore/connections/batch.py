@@ -1,8 +1,7 @@
 """Batching across clients: writes share one proposal, and reads share one read barrier.
 
-``ClientReader`` (``kvstore/connections/reader.py``) fills the batch and starts it. Both run on the event
-loop (thread ``raft-loop``) and must not block. Slow work goes to the clients' own threads
-(``kvstore/connections/connection.py``).
+``ClientReader`` (``kvstore/connections/reader.py``) fills the batch and starts it. Both happen on
+the event loop (thread ``raft-loop``), so nothing here may block.
 """
 
 from __future__ import annotations
@@ -30,13 +29,15 @@ from raft.core.errors import AskAgainError
 from raft.core.limits import STEP_ITEM_BYTES_MAX
 from raft.transport.event_loop import Step
 
-# A whole batch must fit in one message to the primary. A request without a size came from one recv.
+# A whole batch must fit into one message to the primary, and this many requests always do. A
+# request whose ``size_bytes`` is 0 came from a single recv, so it has at most RECEIVE_BYTES.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
-# A batch waits this long for the one in flight, so that a request's deadline counts from about its
-# arrival. If the network alone takes longer than the second time, it waits only that.
+# New requests wait at most LATE_S for the batch in flight, so that their timeout starts soon after
+# they arrive. If the network delay is DISTANT_LATE_S or more, writes wait only DISTANT_LATE_S.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
-# A longer request is not examined for a push that blocked clients wait for.
+# If a write pushes an element that a blocked client waits for, the pop can share its commit. Only
+# requests of up to this many commands are searched for such pushes.
 EARLY_POP_COMMANDS_MAX: Final = 16
 
 
@@ -63,8 +64,9 @@ class _Queue:
 class Batch:
     """Collects requests from many clients and submits them together.
 
-    The event loop fills it, and starts it once per iteration unless the previous requests are still
-    in flight. Larger batches cost less per request. If those are late, the next ones follow them.
+    The event loop starts the batch once in each iteration. While earlier requests are in flight,
+    new ones keep collecting, because a larger batch costs less per request. If the earlier ones
+    take longer than LATE_S, the new ones are submitted anyway.
     """
 
     def __init__(self, service: Service) -> None:
@@ -78,10 +80,10 @@ class Batch:
         self._write_queues = self._writes, self._early_ack_writes
         self._scripts: list[Request] = []
         self._fair_queue = service.fair_queue
-        # The requests that have waited for their turn, and now have it. Any thread may append.
+        # The requests that have waited in the fair queue, and may run now. Any thread may append.
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
-        self._leader_changes = 0  # the node's count at the last ``start``
+        self._leader_changes = 0  # The node's count of leader changes at the last ``start``.
         self.shortcut = Shortcut(service)  # Its cached answers last until the batch starts.
 
     # ---- Collecting requests ----
@@ -100,7 +102,9 @@ class Batch:
             self.add(request)
 
     def _on_granted(self, request: Request) -> None:
-        """Continues in ``_add_granted``. Any thread."""
+        """Queue a request that the fair queue now lets run. Any thread. Continues in
+        ``_add_granted``.
+        """
         self._granted.append(request)
         self.step.schedule()
 
@@ -112,7 +116,7 @@ class Batch:
                 self.add(request)
 
     def add(self, request: Request) -> None:
-        """Add a read, write or script that needs no turn, or has got its turn."""
+        """Add a read, write or script that does not have to wait in the fair queue."""
         if request.kind == "write":
             self._add_write(request)
         elif request.kind == "script":
@@ -244,13 +248,18 @@ def _requeue_writes(queue: _Queue, writes: list[Request]) -> None:
 
 
 def _may_go_on(request: Request, *, is_same_leader: bool) -> bool:
-    """Whether a request that has waited stays in the batch. If not, it has been dealt with."""
+    """Whether a request that has waited may stay in the batch.
+
+    If not, this function has either failed the request because its client has left, or handed it to
+    the client's thread.
+    """
     if refuse_if_abandoned(request):
         _answer(request.client.service.clock.now_s(), [request], 0)
     elif is_same_leader or request.client.is_served_by_any_node:
         return True
     else:
-        _return_to_client_thread(request)  # it must be redirected, not forwarded
+        # The leader has changed, and only the primary serves this client. Its thread redirects it.
+        _return_to_client_thread(request)
     return False
 
 
@@ -269,7 +278,10 @@ def _return_to_client_thread(request: Request) -> None:
 
 
 def _answer(began_s: float, requests: Sequence[Request], last_index: int) -> None:
-    """Answer the requests of an attempt, or hand those that may be retried to their threads."""
+    """Send the replies to the requests of a finished attempt, and count them in the statistics.
+
+    A failed request that may be retried is handed to its client's thread instead.
+    """
     service, is_read = requests[0].client.service, requests[0].kind == "read"
     answered, done = [], []
     for request in requests:

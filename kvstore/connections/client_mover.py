@@ -1,17 +1,20 @@
 """``ClientMover``: a node that is about to stop sends its clients to the others, a few at a time.
 
-Only connections in session mode are moved: their clients reconnect and resume by themselves.
+Only connections in session mode are moved. They belong to failover clients and proxies, which
+reconnect and resume their requests by themselves.
 
-Rule 1: a connection is moved if it subscribes, is blocked, or was active lately. Probing connections
-stay until the end, like idle ones, those of plain clients, and those with MONITOR or FOLLOW.
-Rule 2: the node answers what a connection has sent, and then closes it. That does not count as a
-close on purpose. It waits for that: a client whose probe fails leaves at once, and repeats a PUBLISH.
-Rule 3: a subscriber gets a ticket instead (``kvstore/feeds/handover.py``), and closes the
-connection itself. A close by the node could destroy messages that are still on their way.
-Rule 4: it takes MOVE_S_MAX at most, and ends as soon as waiting helps nobody.
-Rule 5: a subscription either gets a ticket, or is refused and so begins at the next node.
+Rule 1: a connection is moved if it subscribes, is blocked, or was active recently. All others stay
+until the node stops, and so do those of failure detectors and those that use MONITOR or FOLLOW.
+Rule 2: the node answers what a connection has sent, and then closes it. To the client this looks
+like a failure, not like CLIENT KILL. The node keeps running until those replies are out. Otherwise
+the client would see its probe fail, leave at once, and repeat an unanswered PUBLISH.
+Rule 3: a subscriber is not closed, because that could destroy messages still on their way to it. It
+gets a *ticket*, with which it continues at another node (``kvstore/feeds/handover.py``).
+Rule 4: the move takes at most MOVE_S_MAX, and ends as soon as more waiting would help no client.
+Rule 5: a client that subscribes during the move either gets a ticket, or is refused and subscribes
+at the next node.
 
-See docs/adr/0055. Runs on the thread ``main``.
+See docs/adr/0055. This runs on the thread ``main``.
 """
 
 from __future__ import annotations
@@ -29,18 +32,21 @@ from raft.status import Availability
 
 log = logging.getLogger(__name__)
 
-# With the wait for the last replies and the last save, this fits into the 10 s of Docker and kv-cluster.
+# Docker and kv-cluster give a node 10 s to stop. This leaves time for the last replies and the last
+# save.
 MOVE_S_MAX: Final = 4.0
-# One connection in each step, or as many as MOVE_S_MAX demands. Any faster, and their TLS handshakes
-# would queue at the next node.
+# The time between two steps. Each step moves one connection, or more if that is needed to finish
+# within MOVE_S_MAX. At a faster pace, the TLS handshakes would queue up at the next node.
 STEP_S: Final = 0.02
+# A client counts as active if it has sent a request within this time.
 ACTIVE_S: Final = 10.0
-GRACE_S: Final = 1.0  # for which subscribers wait for a majority that can serve
-SCAN_INTERVAL_S: Final = 0.5  # between two searches for connections that have become active
+# How long to wait for the other nodes to form a majority, if there are subscribers to move.
+GRACE_S: Final = 1.0
+SCAN_INTERVAL_S: Final = 0.5  # How often to search for connections that have become active.
 
 
 class ClientMover:
-    """Ends a stopping node's session connections at a pace."""
+    """Moves a stopping node's failover clients to other nodes, at a limited rate."""
 
     def __init__(
         self, service: Service, connections: Callable[[], Iterable[ClientConnection]]
@@ -48,12 +54,14 @@ class ClientMover:
         self._service, self._connections = service, connections
         self._clock, self._handover = service.clock, service.feeds.handover
         self._deadline_s = self._clock.now_s() + MOVE_S_MAX
-        self._due: list[ClientConnection] = []  # the most urgent one last
+        self._due: list[ClientConnection] = []  # The connections to move, the most urgent one last.
         self._next_scan_s = 0.0
         self._moved: set[Client] = set()
 
     def run(self) -> bool:
-        """Move the clients. Blocks until that is over, and returns whether it had to wait."""
+        """Move the clients, and block until that is done. Returns whether it took more than one
+        step.
+        """
         never, has_waited = threading.Event(), False
         while self.step():
             self._clock.wait_until(self._clock.now_s() + STEP_S, never.wait)
@@ -80,7 +88,7 @@ class ClientMover:
         return True
 
     def _obstacle(self, now_s: float) -> str:
-        """Why the move has to end; empty if it can go on."""
+        """Return why clients can't be moved now, or an empty string if they can."""
         if not self._service.stopping_nodes.can_others_serve():
             return "no majority would be left"
         if self._service.node.internal.availability() is Availability.UNAVAILABLE:
@@ -88,7 +96,11 @@ class ClientMover:
         return "the time is up" if now_s >= self._deadline_s else ""
 
     def _may_outwait_obstacle(self, now_s: float) -> bool:
-        """In a rolling restart, the link to the previous node may be just about to come up."""
+        """Whether to wait a little longer before giving up on moving the subscribers.
+
+        In a rolling restart, the link to the node that was restarted last may be just about to come
+        up.
+        """
         is_early = now_s < self._deadline_s - MOVE_S_MAX + GRACE_S
         has_subscribers = any(each.client.is_subscribed for each in self._due)
         return is_early and has_subscribers and bool(self._service.node.peers.other_nodes())
@@ -128,7 +140,10 @@ class ClientMover:
         self._service.pause.wake()
 
     def _try_end(self, connection: ClientConnection) -> bool:
-        """End a connection, unless it is about to subscribe. From then on it can't (rule 5)."""
+        """Close a connection after its last replies. Returns False if it is about to subscribe.
+
+        Once the client is draining, ``Executor._prepare_for_pushes`` refuses a new subscription.
+        """
         client, tracking = connection.client, self._service.feeds.tracking
         with tracking.lock:
             is_tracking = client.cache is not None or tracking.is_target(client)
@@ -139,10 +154,13 @@ class ClientMover:
         return True
 
     def _is_leaving(self, client: Client) -> bool:
-        """Whether a moved client may still lack its last replies, or its ticket."""
+        """Whether a client that was told to move may still be waiting for its last replies or its
+        ticket.
+        """
         if client.id not in self._service.clients:
             return False
-        # A proxy leaves as soon as it has the ticket. A library may not be reading just now.
+        # A proxy disconnects as soon as it has its ticket, so wait for that. A client library may
+        # not be reading just now, so only wait until its ticket has been sent.
         output = client.output_buffer
         return (
             client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)
@@ -150,13 +168,16 @@ class ClientMover:
 
 
 def _only_subscribes(client: Client) -> bool:
-    """Whether a ticket covers all pushes that a listening client gets."""
+    """Whether the client gets only pub/sub messages, which is all that another node can continue."""
     feeds = client.service.feeds
     is_tracking = client.cache is not None or feeds.tracking.is_target(client)
     return not (is_tracking or client in feeds.monitors or client.watcher is not None)
 
 
 def _urgency(connection: ClientConnection) -> tuple[bool, bool, float]:
-    """Subscribers go first: only they lose something if the time runs out."""
+    """Return the sort key for the order of moving. The connection with the highest key moves first.
+
+    Subscribers are the most urgent, because only they lose something if the time runs out.
+    """
     client = connection.client
     return client.is_subscribed, client.is_blocked, client.last_request.at_s

@@ -1,8 +1,8 @@
 """The client threads: one for each connection, reused when the connection ends.
 
-Starting a thread costs more than serving a short connection. Most connections never wake theirs,
-because the event loop answers them (``kvstore/connections/reader.py``). Threads are woken, and stopped, through
-a ``Pacer``.
+Starting a thread costs more than serving a short connection. Most connections never wake their
+thread, because the event loop answers them (``kvstore/connections/reader.py``). A ``Pacer`` limits
+how many threads are woken or stopped at a time.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from raft.transport.pacer import Pacer
 
 log = logging.getLogger(__name__)
 
-IDLE_S_MAX: Final = 1.0  # a thread without a connection exits after this long
+IDLE_S_MAX: Final = 1.0  # A thread without a connection exits after this long.
 
 
 class ClientThread:
     """A thread that sleeps until it is given a task."""
 
     def __init__(self, name: str, starter: ThreadStarter) -> None:
-        """Have the thread started. Raises RuntimeError if the system has none left."""
+        """Start the thread, now or in the background. Raises RuntimeError if the system has none
+        left.
+        """
         self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self.thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._starter = starter
@@ -37,12 +39,15 @@ class ClientThread:
     def _start(self) -> None:
         try:
             self.thread.start()
-        except RuntimeError:  # since Python 3.13, that object can't be started again
+        # Since Python 3.13, a Thread whose start has failed can't be started again, so replace it.
+        except RuntimeError:
             self.thread = threading.Thread(target=self._run, name=self.thread.name, daemon=True)
             raise
 
     def cancel_start(self) -> bool:
-        """Give the thread up, if it has not started and has no task."""
+        """Cancel the start of a thread that is not running yet and has no task. Returns whether it
+        did.
+        """
         return self.thread.ident is None and self._starter.cancel(self._start)
 
     def submit(self, task: Callable[[], None]) -> None:
@@ -59,9 +64,9 @@ class ClientThread:
         while (task := self._tasks.get()) is not None:
             try:
                 task()
-            except Exception:  # a bug, which must not leave a dead thread in the pool
+            except Exception:  # This is a bug, but it must not leave a dead thread in the pool.
                 log.exception("a client thread's task failed")
-            del task  # or it would keep a closed connection in memory
+            del task  # The task would otherwise keep a closed connection in memory.
 
 
 class ClientThreadPool:
@@ -71,8 +76,9 @@ class ClientThreadPool:
         self._clock, self._exits = loop.clock, exits
         self._expiry = loop.call_at(math.inf, self._stop_idle_threads)
         self.starter = ThreadStarter()
-        self._lock = threading.Lock()  # guards the next two
-        self._idle: deque[tuple[float, ClientThread]] = deque()  # since when; the latest last
+        self._lock = threading.Lock()  # It guards the next two fields.
+        # The idle threads, each with the time of its release. The most recent one is last.
+        self._idle: deque[tuple[float, ClientThread]] = deque()
         self._is_closed = False
 
     @property

@@ -1,12 +1,13 @@
-"""``ClientTimeouts``: enforces the deadlines of clients, without a look at the idle ones.
+"""``ClientTimeouts``: enforces the deadlines of clients, without visiting the idle ones.
 
 A check visits a client for one of two reasons:
 
-1. It is active (``kvstore/service/active_clients.py``). It stays so for as long as a request of it is
-   arriving or running, or a popped element is not acknowledged. A caller over HTTP is a client only
-   during a request, so it is always active.
-2. The setting ``timeout`` may have run out for it. Idle connections are sorted by the time of their last
-   request, also while that setting is off, so a change of it needs no extra step.
+1. The client is active (``kvstore/service/active_clients.py``). It stays active while one of its
+   requests is arriving or running, or while it has not acknowledged a popped element. An HTTP caller
+   is a client only during its request, so it is always active.
+2. The client may have been idle for longer than the setting ``timeout``. Idle connections are kept
+   sorted by the time of their last request. They are sorted even while the setting is off, so turning
+   it on needs no extra work.
 
 The thread ``server-cron`` runs a check each second.
 """
@@ -23,14 +24,14 @@ from kvstore.service.service import Service
 
 
 class IdleQueue:
-    """Client ids, each with a time, and sorted by it. Unlike a heap, it can remove any of them."""
+    """Client ids, sorted by the time of their last request. Unlike a heap, it can remove any id."""
 
     def __init__(self) -> None:
         self._entries: list[tuple[float, int]] = []
-        self._times_s: dict[int, float] = {}  # by id
+        self._times_s: dict[int, float] = {}  # The time of each entry, by client id.
 
     def add(self, client_id: int, at_s: float) -> None:
-        """Add a client. One that is queued already keeps its earlier time."""
+        """Add a client. If it is already in the queue, it keeps its earlier time."""
         if client_id not in self._times_s:
             self._times_s[client_id] = at_s
             insort(self._entries, (at_s, client_id))
@@ -56,8 +57,8 @@ class ClientTimeouts:
     def __init__(self, service: Service, connections: Mapping[int, ClientConnection]) -> None:
         """``connections`` has the open connections by client id, and is kept up to date by its owner."""
         self._service, self._connections = service, connections
-        # A later request does not move a connection in this queue. It is merely visited too early
-        # then, and queued again.
+        # A new request does not move a connection in this queue. The connection is then visited
+        # earlier than necessary, and queued again with its new time.
         self._idle = IdleQueue()
 
     def check(self) -> None:
@@ -81,15 +82,20 @@ class ClientTimeouts:
         pops = client.unacked_pops
         pops.disconnect_if_gone(client.delivery, self._service.settings.dead_peer_timeout_s)
         if connection is None:
-            return True  # a caller over HTTP
+            return True  # This is an HTTP caller, which is always active.
         connection.disconnect_if_stalled(now_s)
         pops.requeue_if_overdue(now_s)
         self._close_if_idle(connection, now_s)
-        # In this order, because a connection records its pop before it comes to rest.
+        # Test in this order. A connection records its pop before it comes to rest, so no pop is
+        # missed.
         return not connection.is_at_rest or pops.needs_check
 
     def _close_if_idle(self, connection: ClientConnection, now_s: float) -> None:
-        """Apply the setting ``timeout``. A connection that becomes IDLE later is active again then."""
+        """Close the connection if it has been idle for longer than the setting ``timeout``.
+
+        A connection that is not IDLE can be skipped. Becoming IDLE marks it as active, so it is
+        visited again.
+        """
         client, limit_s = connection.client, self._service.settings.idle_s_max
         if connection.state is not IDLE:
             return

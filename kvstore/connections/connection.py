@@ -1,20 +1,19 @@
 """A client connection, shared between the event loop and the client's own thread.
 
-Each connection has a thread, ``client-N``, that sleeps whenever it can: with many clients, waking a
-thread per request would cost more than the request. The event loop (thread ``raft-loop``) reads for
-all sleeping connections, and answers every request that can't block (``kvstore/connections/reader.py``,
-docs/adr/0018).
-
-The client thread does whatever may be slow: a long pipeline, a long command, a large value, or
-waiting for a primary. Then it sleeps again. ``connection_states.py`` says who owns the requests.
+The client's thread, ``client-N``, does whatever may be slow: a long pipeline, a long command, a
+large value, or waiting for a primary. While it sleeps, the event loop (thread ``raft-loop``) reads
+the socket (``kvstore/connections/reader.py``). ``connection_states.py`` says which of them owns the
+requests.
 
 A connection ends in one of these ways. In the first three, received requests are answered first.
+
 1. The client sends QUIT or closes its side. If it is blocked, the element goes to another client.
 2. The client violates the protocol. The error is the last reply.
 3. This node steps down or stops: ``stop_reading``. The client then looks for the new primary.
 4. The client is gone, by the rules of ``kvstore/system/keepalive.py``.
-5. The client stalls for STALL_S, in mid-request or with a reply unread. A listener has no such limit,
-   and neither has a plain client to which a popped element is on its way.
+5. The client stalls for STALL_S, in mid-request or with a reply unread. A subscriber may leave its
+   messages unread for longer. A reply with a popped element has its own limit
+   (``UnackedPops.stall_limit_s``).
 6. A reply can't be sent in full, which would corrupt all later ones.
 """
 
@@ -89,13 +88,15 @@ Ts = TypeVarTuple("Ts")
 RECEIVE_BYTES: Final = STEP_BYTES_MAX
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
-BUDGETED_READ_BYTES: Final = 256 * 1024  # instead, under --max-memory
-TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
+BUDGETED_READ_BYTES: Final = 256 * 1024  # It replaces PIPELINE_BYTES under --max-memory.
+# How long the commands after a MULTI are held back while more of the transaction is expected.
+TRANSACTION_HOLD_S: Final = 0.05
 _STALLED: Final = f"it has stalled for {STALL_S} s in the middle of a request or a reply"
 _POP_OVERDUE: Final = f"its host has not acknowledged a popped element for {POP_TIMEOUT_S} s"
 LINGER_S: Final = 10.0
-# Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
-# this, because it also reads from peers, and a peer that seems silent is presumed dead.
+# The event loop encodes at most this many bytes of plain-text replies at a time. Encoding checks
+# each value for JSON, at 0.3 s per MiB. The loop reads nothing from its peers meanwhile, and would
+# take them for dead if that lasted long.
 TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
 
 
@@ -123,7 +124,9 @@ class ClientConnection:
         thread: ClientThread,
         on_closed: Callable[[ClientConnection], None],
     ) -> None:
-        """``on_closed`` releases the socket and the thread. It must not block."""
+        """``on_closed`` is called at the end to release the socket and the thread. It must not
+        block.
+        """
         self.fd = sock.fileno()
         self._sock = sock
         self._service = service
@@ -135,25 +138,33 @@ class ClientConnection:
         self.executor = Executor(self.client)
         self._activity = self.client.activity
         self._mark_active = partial(service.active_clients.mark, self.client.id)
-        self._awaits_client = False  # the client thread waits for it to send, or to read
+        # The client's thread is waiting for the client to send or read.
+        self._awaits_client = False
         self._reply_socket = self.client.reply_socket = DuplexSocket(
             sock, service.replies, STALL_S, self._may_read_ahead
         )
-        # Owned by whichever thread is reading: ``raft-loop`` or the client thread.
+        # The next fields belong to whichever thread is reading: ``raft-loop`` or the client's
+        # thread.
         self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
-        self.items: list[ParsedRequest] = []  # received, but not yet answered or batched
-        self._unparsed = (
-            b""  # received after the items, when the event loop had no time to parse it
-        )
+        # The commands that were received, and are neither answered nor in a batch yet.
+        self.items: list[ParsedRequest] = []
+        # Input that the event loop has received after ``items``, but had no time to parse.
+        self._unparsed = b""
         self._at_eof = False
-        self._was_reset = False  # by the client's host, and not after a FIN
-        self._watches_disconnect = False  # instead of reading, while it is blocked
-        self._lock = threading.Lock()  # guards ``state``
+        # The client's host has reset the connection without closing it first.
+        self._was_reset = False
+        # True while the client is blocked and its socket is only watched for a disconnect, not
+        # read.
+        self._watches_disconnect = False
+        self._lock = threading.Lock()  # It guards ``state``.
         self.state = AWAKE
-        # The work that a batch has handed back, in state RETURNED.
+        # The commands and the replies that a batch has handed to the client's thread, in state
+        # RETURNED.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
-        self._failure: Exception | None = None  # a bug on the event loop, for the client thread
+        # An unexpected exception on the event loop. The client's thread raises it again, and
+        # closes.
+        self._failure: Exception | None = None
 
     def transition(self, event: str) -> ConnectionState:
         """Change the state as TRANSITIONS says, and return the previous one. Any thread."""
@@ -166,7 +177,7 @@ class ClientConnection:
         return previous
 
     def stop_reading(self) -> None:
-        """Answer what has arrived, then close. From any thread."""
+        """Answer the requests that have already arrived, then close. Any thread."""
         self.client.socket.record_close("this node stops, or can't serve it now", on_purpose=False)
         self.client.drain()
         with suppress(OSError):
@@ -174,16 +185,18 @@ class ClientConnection:
 
     def disconnect_if_stalled(self, now_s: float) -> None:
         """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
-        # Every request is partial while it is parsed, so read the time afterwards.
+        # Test for a partial request first, and read its time afterwards. Every request is briefly
+        # partial while it is parsed, and ``read`` updates the time before that.
         is_partial = self.state is IDLE and self._parser.has_partial
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self.client.socket.disconnect(_STALLED, on_purpose=False)
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether it has no request that could stall or use the processor. Any thread.
+        """Whether the connection has no request that could stall or use the processor. Any thread.
 
-        Whatever ends the rest marks the client as active.
+        Any event that makes this False also marks the client as active, so ``ClientTimeouts`` need
+        not poll it.
         """
         state = self.state
         if state is BATCHED:
@@ -191,7 +204,9 @@ class ClientConnection:
         return state in (IDLE, LISTENING) and not self._parser.has_partial
 
     def _is_executing(self) -> bool:
-        """Whether the client has to wait for this node, and not the reverse. Any thread."""
+        """Whether the client is waiting for this node, rather than this node for the client. Any
+        thread.
+        """
         has_no_request = self.state in (IDLE, LISTENING, CLOSED)
         return not (has_no_request or self._awaits_client)
 
@@ -228,14 +243,20 @@ class ClientConnection:
 
     @property
     def _may_run_on_loop(self) -> bool:
-        """Whether the event loop may execute its requests at all."""
+        """Whether the event loop may execute this connection's requests. A subclass can forbid
+        that.
+        """
         return True
 
     def _should_close(self) -> bool:
         return self.client.is_closing or self._parser.broken or self._at_eof
 
     def _close(self, error: Exception | None = None) -> None:
-        """Release everything. Blocks only for an output buffer, or a popped element in transit."""
+        """Close the connection, and release everything that the client holds.
+
+        This blocks only if the client has an output buffer, or a popped element is still on its way
+        to it.
+        """
         client, service = self.client, self._service
         self.transition("close")
         if error is not None:
@@ -263,7 +284,7 @@ class ClientConnection:
             self._on_closed(self)
 
     def _record_failure(self, error: Exception) -> None:
-        """Note what an error of the socket says about the client."""
+        """Record why the connection has ended, as far as a socket error tells."""
         self._was_reset |= isinstance(error, ConnectionResetError)
         if isinstance(error, BlockingIOError):
             reason = _STALLED if self.client.delivery is None else _POP_OVERDUE
@@ -279,7 +300,8 @@ class ClientConnection:
         is_idle = not (client.receives_pushes or client.replies_to_skip)
         self.transition("sleep" if is_idle else "listen")
         self._reader.register(self)
-        if self._service.feeds.tracking.is_target(client):  # it may have just become one
+        # Another client may just have redirected its invalidation messages to this one.
+        if self._service.feeds.tracking.is_target(client):
             client.wake_for_pushes()
 
     # ---- The client thread ----
@@ -310,7 +332,8 @@ class ClientConnection:
                 self.client.socket.record_close("it has violated the protocol")
                 lingering_close(self._sock)
         except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
-            self._failure = None  # its traceback refers to this connection
+            # Drop the exception, whose traceback would form a reference cycle with this connection.
+            self._failure = None
             self._close(error)
         else:
             self._close()
@@ -325,17 +348,19 @@ class ClientConnection:
                 self._send(group)
         except OSError as error:
             self._on_send_failure(error)
-            shutdown_socket(self._sock)  # the client may have stalled for STALL_S
+            # The error may be a timeout, which leaves the socket open with a reply half sent.
+            shutdown_socket(self._sock)
         engine.finish(self.client)
 
     def _execute_items(self, *, is_sending: bool = True) -> None:
-        """Execute and answer ``items``. ``is_sending`` means that the rest of a partial request is
-        coming.
+        """Execute the commands in ``items``, and send their replies.
+
+        ``is_sending`` means that the client is expected to send the rest of a partial request soon.
         """
         items, self.items = self.items, []
         may_hold = is_sending and self.client.user is not None and not self._should_close()
         if may_hold and self._parser.has_partial:
-            # An open transaction can wait for its EXEC, and run together with what follows.
+            # Hold back a transaction whose EXEC has not arrived, so that it can run as one request.
             end = len(items) - unfinished_multi_length(items)
             items, self.items = items[:end], items[end:]
         self._answer(items)
@@ -354,7 +379,8 @@ class ClientConnection:
             elif self._reply_socket.has_received:
                 self._feed_parser(self._reply_socket.pop_received())
             elif self.items and not wait_readable(self._sock, TRANSACTION_HOLD_S):
-                # The client may be waiting for the reply to MULTI.
+                # The rest of the transaction has not come. The client may be waiting for the reply
+                # to MULTI.
                 self._execute_items(is_sending=False)
                 continue
             elif self._parser.has_partial:
@@ -369,7 +395,9 @@ class ClientConnection:
         if not budget.is_limited:
             return self._await_client(receive_some, self._sock, PIPELINE_BYTES)
         client = self.client
-        if client.user is None:  # its requests are short, and must not hold up a long one
+        # A client that has not logged in can send only short requests. It reserves no memory, so it
+        # can't hold up another client's long request.
+        if client.user is None:
             return self._await_client(receive_some, self._sock, RECEIVE_BYTES)
         lane = budget.lane(client, self._parser.bytes_needed)
         if not wait_readable(self._sock, 0):
@@ -433,7 +461,12 @@ class ClientConnection:
         return data
 
     def _on_left_unanswered(self) -> None:
-        """The client has closed its side while the event loop has its request."""
+        """Handle a client that has closed its side while its request is still in the event loop's
+        batch.
+
+        If it has waited in vain, it is counted as timed out, and any rest of its handshake is
+        dropped.
+        """
         client, now_s = self.client, self._service.clock.now_s()
         if now_s >= client.last_request.at_s + PROMPT_S or has_timed_out(self._sock):
             served_s = client.last_request.at_s - client.began_s
@@ -442,7 +475,9 @@ class ClientConnection:
             self.items.clear()
 
     def _parse(self) -> None:
-        """Add the complete requests, under the size limit that applies to this client now."""
+        """Parse the complete requests into ``items``. The size limit is lower before a client logs
+        in.
+        """
         self._parser.set_authenticated(self.client.user is not None)
         self._add_items(self._parser.take())
 
@@ -450,7 +485,9 @@ class ClientConnection:
         self.client.wire_protocol = self._parser.wire_protocol
         if (session := self.client.session_mode) is not None:
             items = session.take(self.client, items)
-            if self._parser.broken:  # its error is the last reply, after those before it
+            # The protocol error must be the last reply, so first release the commands that the
+            # session holds back.
+            if self._parser.broken:
                 items += session.release_held(self.client)
             self._parser.broken |= session.is_broken
         if items:
@@ -465,15 +502,21 @@ class ClientConnection:
         receiver: SocketReader,
         dispatch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
     ) -> bool:
-        """Read from the socket and route the requests. Returns False if the event loop must let go."""
+        """Read from the socket, and pass the commands to ``dispatch``.
+
+        Returns False if the event loop must stop reading this socket. The caller then calls
+        ``leave_loop``.
+        """
         if self.state is RETURNED:
-            return False  # the client thread is about to read
+            return False  # The client's thread is about to read.
         try:
             is_new = not self._unparsed
             data = receiver.receive(self._sock) if is_new else self._take_unparsed()
         except BlockingIOError:
             return True
-        except OSError as error:  # a silent host may only have lost its network
+        # Treat the error as EOF, but record it. A host that has gone silent may only have lost its
+        # network.
+        except OSError as error:
             data = b""
             self._record_failure(error)
         if len(data) > SHORT_INPUT_BYTES and is_new:
@@ -494,7 +537,9 @@ class ClientConnection:
             self.client.unacked_pops.ack_all()
             record_arrival(self.client, commands)
         else:
-            if data:  # part of a request counts as activity; first: see ``disconnect_if_stalled``
+            # Part of a request counts as activity. Set the time before parsing, or
+            # ``disconnect_if_stalled`` could see a partial request with an old time.
+            if data:
                 self.client.last_request.at_s = self._service.clock.now_s()
             self._feed_parser(data)
             self._mark_active()  # a partial request changes no state, but may stall
@@ -506,7 +551,11 @@ class ClientConnection:
         return dispatch(self, commands)  # Continues in ``ClientReader._dispatch``.
 
     def _postpone(self, data: bytes, cost_s: float) -> bool:
-        """Keep an input for a later iteration. False: it follows a request, so the thread gets it."""
+        """Keep received data to be parsed in a later iteration of the event loop.
+
+        Returns False if the connection is not IDLE. The client's thread then parses the data
+        instead.
+        """
         self._unparsed = data
         if self.state is not IDLE:
             return False
@@ -521,34 +570,46 @@ class ClientConnection:
 
     @property
     def has_partial_request(self) -> bool:
-        """Whether a request has begun to arrive, behind the ``items``."""
+        """Whether the beginning of another request has arrived after the complete ones in
+        ``items``.
+        """
         return self._parser.has_partial
 
     @property
     def _may_await_rest(self) -> bool:
-        """Whether all that has arrived is part of a request that the event loop may read to its end."""
+        """Whether only part of a request has arrived, and it is small enough for the event loop to
+        finish.
+        """
         if self.items or self.state is not IDLE or self._should_close() or self.client.user is None:
             return False
         return self._parser.has_partial_within(STEP_ITEM_BYTES_MAX, REQUEST_COMMANDS_MAX)
 
     def _try_reserve(self, size_bytes: int) -> bool:
-        """Count part of a request against ``--max-memory``. False: its thread must wait for that."""
+        """Reserve memory under ``--max-memory`` for the received part of a request.
+
+        Returns False if there is none to spare. The client's thread must then wait for it.
+        """
         lane = self._service.request_budget.lane(self.client, self._parser.bytes_needed)
         is_reserved = lane.try_reserve(self.client, size_bytes)
         lane.await_client(self.client)
         return is_reserved
 
     def execute_on_loop(self) -> bytes:
-        """Execute the leading ``items`` that can't block, and return their replies, if any.
+        """Execute the leading ``items`` that can't block, and return their encoded replies.
 
-        Raises BarrierNeededError.
+        The result is empty if even the first needs the client's thread. Raises BarrierNeededError
+        if the first must wait for a barrier.
         """
         replies = self.executor.execute_on_loop(self.items)
         del self.items[: len(replies)]
         return b"".join(replies)
 
     def end_batch(self) -> bool:
-        """Become IDLE after a batch. Returns False if it closes, or its thread is woken instead."""
+        """Become IDLE after a request in the batch has been answered, and return True.
+
+        Returns False if the event loop has stopped reading this socket meanwhile. The connection is
+        then closed, or its thread is woken.
+        """
         if self.transition("end_batch") is BATCHED:
             return True
         if self._watches_disconnect:
@@ -560,7 +621,10 @@ class ClientConnection:
         return False
 
     def leave_loop(self, failure: Exception | None = None) -> None:
-        """Stop reading on the event loop. Close the connection, or wake its thread after any batch."""
+        """Stop reading on the event loop, and close the connection or wake its thread.
+
+        If a request is still in the batch, ``end_batch`` does that later.
+        """
         self._loop.unregister(self.fd)
         if self.state is IDLE and failure is None and self._can_close_on_loop:
             self._reader.pacers.closes.call(self._close)
@@ -570,25 +634,27 @@ class ClientConnection:
         if previous in (IDLE, LISTENING):
             self._wake_thread()
         elif previous is BATCHED and (blocked := self.client.blocked):
-            # It sent more or disconnected: keep watching for a disconnect.
+            # A blocked client has sent more, or has disconnected. The event loop no longer reads
+            # its socket, so watch separately for a disconnect.
             self._watches_disconnect = True
             unblock = partial(self._service.blocked_clients.unblock, blocked)
             self.client.socket.watch_disconnect(unblock)
 
     @property
     def _has_ended(self) -> bool:
-        """Whether the connection has ended, with nothing to answer."""
+        """Whether the connection has ended, and no request is left to answer."""
         return self.client.is_closing or (self._at_eof and not self.items)
 
     @property
     def _can_close_on_loop(self) -> bool:
-        """Whether the connection has ended, with nothing to wait for."""
+        """Whether the connection has ended, and closing it would not block."""
         client = self.client
         must_linger = self._parser.broken or client.unacked_pops.has_reply_in_transit
         return self._has_ended and not must_linger and client.output_buffer is None
 
     def _wake_thread(self) -> None:
-        # Here, and not on the thread: an INFO that arrives later must find it.
+        # Register a CONFIG SET before the thread wakes. An INFO that arrives later on another
+        # connection must find it and wait for it.
         pending = self._service.runtime_config.pending_config_sets
         config_set = (
             PendingConfigSet(pending, self._service.clock)
@@ -611,7 +677,7 @@ class ClientConnection:
         return not (is_refused or admission.is_paused(client, item))
 
     def _wake_for_pushes(self) -> None:
-        """Wake the client thread so that it sets up for push messages."""
+        """Wake the client's thread, so that it opens an output buffer for push messages."""
         sleeps = self.state in (IDLE, BATCHED, LISTENING)
         if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
             self.leave_loop()
@@ -633,10 +699,10 @@ class ClientConnection:
         self._reader.pacers.requests.call(partial(self._thread.submit, self._serve))
 
     def send_results(self, request: Request) -> None:
-        """Send a batched request's replies. Commands without a result have yet to run.
+        """Send the replies to a request of the batch. Commands without a result have yet to run.
 
-        A client that does not read can't block this thread: anything slow, and anything that the
-        socket does not accept immediately, goes to the client thread.
+        This never blocks, even if the client does not read. Slow work goes to the client's thread,
+        and so does any data that the socket does not accept at once.
         """
         client, data = self.client, b""
         if request.is_fast_path:
@@ -660,7 +726,7 @@ class ClientConnection:
             and (data := resp.encode_short_replies(results, client.protocol))
         ):
             return data
-        self.executor.runner.reset_pipeline_timeout()  # the remaining commands get a fresh timeout
+        self.executor.runner.reset_pipeline_timeout()  # The remaining commands get a fresh timeout.
         limit_bytes = TEXT_REPLY_BYTES_MAX if client.wire_protocol == "lines" else REPLIES_BYTES_MAX
         if self.items and (refusal := _first_refusal(results)):
             self.executor.runner.refuse_rest_of_pipeline(refusal)
@@ -676,7 +742,8 @@ class ClientConnection:
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # Nothing is added to the output buffer before ``stop_holding_invalidations``.
+            # An empty output buffer stays empty during this send, because invalidations are held
+            # back until ``engine.finish``.
             is_free = output_buffer is None or output_buffer.is_empty
             if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
                 delivery
@@ -688,7 +755,7 @@ class ClientConnection:
         except BlockingIOError:
             count = 0
         except OSError as error:
-            count = len(data)  # the client is gone, which its thread will notice
+            count = len(data)  # The client is gone, so treat the reply as sent.
             self._on_send_failure(error)
         if count < len(data):
             self._defer_replies(iter((data[count:],)))
@@ -706,11 +773,16 @@ def _set_receive_timeout(sock: socket.socket, seconds: int) -> None:
 
 
 def lingering_close(sock: socket.socket) -> None:
-    """Drain the socket so that the client can read the error. Closing with unread input sends a reset."""
+    """Discard the client's remaining input, so that it can read the last error reply.
+
+    Closing a socket with unread input would send a reset, which can destroy that reply.
+    """
     try:
         sock.shutdown(socket.SHUT_WR)
     except OSError:
-        return  # the client has reset the connection: ENOTCONN, which is no ConnectionError
+        # The client has reset the connection. The error is then ENOTCONN, which is not a
+        # ConnectionError.
+        return
     _set_receive_timeout(sock, 1)
     # A client that is still sending an oversized request reads the reply only afterwards.
     deadline = RealDeadline(LINGER_S)
@@ -719,7 +791,7 @@ def lingering_close(sock: socket.socket) -> None:
 
 
 def _first_refusal(results: Sequence[Result]) -> KVError | None:
-    """The first error that says that this node can't serve now, though it may a moment later."""
+    """Return the first error in the results that means there is no primary here at the moment."""
     for reply, _ in results:
         if isinstance(reply, NoPrimaryError) or type(reply) is NotPrimaryError:
             return reply

@@ -1,9 +1,11 @@
-"""Connection limits for a listening port.
+"""Connection limits for a listening port. Each connection takes one of a fixed number of *slots*.
 
 When all slots are taken, the oldest unauthenticated connection is evicted. So a port never uses
 more files and threads than it has slots, and a flood of unauthenticated clients can't lock users
-out. The same applies near the system's task limit (``kvstore/system/thread_limit.py``). A failure
-detector's connection needs no login, so those are spared, but only with a share of the slots.
+out. The same happens near the system's limit on threads (``kvstore/system/thread_limit.py``).
+
+The failure detectors of clients probe the node without logging in. Their connections are not
+evicted, as long as they take no more than PROBING_SHARE_MAX of the slots.
 """
 
 from __future__ import annotations
@@ -30,15 +32,19 @@ from raft.util.libc import IS_LINUX
 
 log = logging.getLogger(__name__)
 
-TOO_MANY_CLIENTS: Final = "max number of clients reached"  # as in Redis
+TOO_MANY_CLIENTS: Final = "max number of clients reached"  # Redis uses the same text.
 SLOTS_MAX: Final = 64
 PROBING_SHARE_MAX: Final = 0.25
-EVICTION_WAIT_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
+EVICTION_WAIT_S: Final = 1.0  # The thread of an evicted connection exits within milliseconds.
 ACCEPT_PAUSE_S: Final = 0.1
 
 
 def log_connection_error(client_address: object, error: BaseException | None) -> None:
-    """Log a connection's error: usually a disconnect. A bug closes only the connection that hit it."""
+    """Log the error that has ended a connection.
+
+    A disconnect or a protocol error is routine. Anything else is a bug, and is logged with its
+    traceback.
+    """
     if isinstance(error, OSError | ProtocolError):
         log.debug("connection ended client=%s: %r", client_address, error)
     else:
@@ -49,7 +55,7 @@ def accept_client(listening: socket.socket) -> tuple[socket.socket, object]:
     """Accept a connection as a blocking socket, with the address that Redis shows for it."""
     sock, address = listening.accept()
     if not IS_LINUX:
-        sock.setblocking(True)  # elsewhere it inherits the listening socket's mode
+        sock.setblocking(True)  # Other systems copy the listening socket's non-blocking mode.
     if not isinstance(address, tuple):
         return sock, (listening.getsockname(), 0)
     return sock, (plain_host(address[0]), address[1])
@@ -59,8 +65,8 @@ class ConnectionSlot:
     """One connection's slot in a port's limit."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self.client: Client | None = None  # None until the client is identified
-        self.sock = sock  # the accepted one, or from ``start_tls`` on its wrapper
+        self.client: Client | None = None  # It is None until the connection has been opened.
+        self.sock = sock  # The accepted socket, or its TLS wrapper after ``start_tls``.
         self._is_disconnected = False
 
     @property
@@ -71,14 +77,16 @@ class ConnectionSlot:
     def start_tls(self, context: ssl.SSLContext) -> TlsSocket:
         """Wrap the socket in TLS. The caller then runs the handshake. Raises OSError."""
         self.sock = encrypted = TlsSocket(self.sock, context)
-        # ``disconnect`` sets the flag and then reads sock, so one of the two shuts this socket
-        # down.
+        # ``disconnect`` sets the flag first and reads ``sock`` afterwards. If it runs concurrently,
+        # either it or this method shuts the new socket down.
         if self._is_disconnected:
             shutdown_socket(encrypted)
         return encrypted
 
     def await_client(self) -> bool:
-        """Wait for a client that may not stay silent. Returns whether to go on with it."""
+        """Wait for the client's first bytes if this kind of slot requires them. Returns False to
+        drop it.
+        """
         return True
 
     def disconnect(self) -> None:
@@ -98,7 +106,9 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
 
     daemon_threads = True
     request_queue_size = LISTEN_BACKLOG
-    task_reserve_share = 1.0  # the share of the thread reserve that its connections leave free
+    # The node keeps some of the system's threads in reserve. This port's connections leave this
+    # share of that reserve unused.
+    task_reserve_share = 1.0
 
     def __init__(self, host: str, port: int, clock: Clock) -> None:
         """Bind the address. Raises AddressError."""
@@ -107,10 +117,13 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         self._task_limit = TaskLimit(clock=clock)
         # Guards the following fields, and is notified when a slot is freed.
         self._slot_freed = threading.Condition()
-        self._slots: dict[object, ConnectionSlot] = {}  # by accepted socket
-        # The slots not yet evicted or seen to be authenticated, oldest first.
+        self._slots: dict[object, ConnectionSlot] = {}  # The slots in use, by accepted socket.
+        # The candidates for eviction, oldest first. A slot whose client has logged in is removed
+        # only when eviction reaches it.
         self._unauthenticated: dict[object, ConnectionSlot] = {}
-        self._spared: set[object] = set()  # unauthenticated, but seen to probe
+        # The connections of failure detectors, which are not evicted although they have not logged
+        # in.
+        self._spared: set[object] = set()
 
     @property
     def slots_max(self) -> int:
@@ -132,8 +145,10 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         return self.accept(self.socket)
 
     def accept(self, listening: socket.socket) -> tuple[socket.socket, object]:
-        """Accept a connection. Pauses briefly if out of file descriptors; the client stays in the
-        backlog.
+        """Accept a connection.
+
+        If the process is out of file descriptors, this pauses briefly and raises. The client stays
+        in the listen backlog.
         """
         try:
             return accept_client(listening)
@@ -141,7 +156,7 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                 log.warning("can't accept a client: %s", error.strerror)
                 time.sleep(ACCEPT_PAUSE_S)
-            raise  # socketserver then goes on to the next client
+            raise  # socketserver then goes on to the next client.
 
     def process_request(self, request: object, client_address: object) -> None:
         """Give a new connection a slot and a thread, or refuse it."""
@@ -179,7 +194,10 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         self.shutdown_request(request)
 
     def _acquire_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
-        """Take a slot, or return False if users hold them all. May wait for EVICTION_WAIT_S."""
+        """Take a slot, and evict an unauthenticated connection for it if necessary.
+
+        Returns False if no slot can be freed. May wait for EVICTION_WAIT_S.
+        """
         with self._slot_freed:
             is_full = len(self._slots) >= self.slots_max or not has_thread
             if is_full and not self._evict_unauthenticated():
@@ -188,7 +206,7 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
             return True
 
     def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
-        """Take a slot beyond the limit, or return False. A port has none unless it overrides this."""
+        """Take a reserved slot beyond the limit, or return False. Only subclasses have such slots."""
         return False
 
     def _evict_unauthenticated(self) -> bool:

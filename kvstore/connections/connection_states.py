@@ -1,9 +1,9 @@
 """The states of a client connection, which say who owns its requests, and all their transitions.
 
 A client is LISTENING instead of IDLE if it receives push messages or has turned replies off. A
-reply must not split a push, so all its output goes through its output buffer. A client that only
-receives invalidations can be IDLE: they are held while a reply is due
-(``kvstore/feeds/tracking/tracker.py``).
+reply must not land in the middle of a push message, so all output of such a client goes through its
+output buffer. A client that only receives invalidations can be IDLE, because invalidations are held
+back while a reply is due (``kvstore/feeds/tracking/tracker.py``).
 """
 
 from __future__ import annotations
@@ -14,32 +14,42 @@ from typing import Final
 
 
 class ConnectionState(IntEnum):
-    """Who has the connection's requests, and who reads its socket."""
+    """Says which thread owns the connection's requests, and which one reads its socket."""
 
-    IDLE = auto()  # there are none; the event loop reads
-    LISTENING = auto()  # like IDLE, but any input wakes the client's thread
-    POSTPONED = auto()  # the event loop has a long input to parse later, and nobody reads
-    BATCHED = auto()  # the event loop has them, and reads
-    BACKLOGGED = auto()  # the event loop has them, more are queued, and nobody reads
-    RETURNED = auto()  # the event loop has handed them, or their replies, to the client's thread
-    AWAKE = auto()  # the client's thread has them, and reads
+    # There is no request. The event loop reads the socket.
+    IDLE = auto()
+    # There is no request. Any input makes the event loop wake the client's thread.
+    LISTENING = auto()
+    # The event loop has received a long input, and will parse it later. Nobody reads the socket.
+    POSTPONED = auto()
+    # The event loop owns the requests, and reads the socket.
+    BATCHED = auto()
+    # The event loop owns a request, and more input waits for the client's thread. Nobody reads.
+    BACKLOGGED = auto()
+    # The event loop has handed requests or replies to the client's thread, which has yet to take
+    # them.
+    RETURNED = auto()
+    # The client's thread owns the requests, and reads the socket.
+    AWAKE = auto()
     CLOSED = auto()
 
 
 # Enum attribute access is five times slower in Python 3.11, and each request reads these.
 IDLE, LISTENING, POSTPONED, BATCHED, BACKLOGGED, RETURNED, AWAKE, CLOSED = ConnectionState
 
-# For each event, the next state. Any other combination is a bug.
+# For each event, this maps the current state to the next one. Any other combination is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "sleep": {AWAKE: IDLE, POSTPONED: IDLE},
     "listen": {AWAKE: LISTENING, POSTPONED: LISTENING},
     "postpone": {IDLE: POSTPONED},
-    "open_with_requests": {AWAKE: BATCHED},  # they came with the end of a TLS handshake
+    # The first requests arrived together with the end of the TLS handshake.
+    "open_with_requests": {AWAKE: BATCHED},
     "begin_batch": {IDLE: BATCHED},
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
     "return": {BATCHED: RETURNED, BACKLOGGED: RETURNED},
     "take_back": {RETURNED: AWAKE},
-    # The event loop may still see the socket once after it has returned the requests.
+    # The event loop may see the socket as readable once more after it has given the connection up.
+    # That leaves the state unchanged.
     "leave_loop": {IDLE: AWAKE, LISTENING: AWAKE, BATCHED: BACKLOGGED}
     | {state: state for state in (POSTPONED, BACKLOGGED, RETURNED, AWAKE, CLOSED)},
     "close": {IDLE: CLOSED, LISTENING: CLOSED, AWAKE: CLOSED},

@@ -1,9 +1,10 @@
 """The server's periodic tasks, like Redis' ``serverCron``. They run on the thread ``server-cron``.
 
-They run ten times a second, but only once a second while the node is idle (``raft/driver/idleness.py``)
-and no task has anything to watch. What merely waits for a deadline is a timer of the event loop instead.
+They run ten times a second. While the node is idle (``raft/driver/idleness.py``) and no task has
+work pending, they run only once a second. Work that only waits for a deadline uses a timer of the
+event loop instead.
 
-A task must not look at every client (``kvstore/service/active_clients.py``), and must not block.
+A task must not block, and must not visit every client (``kvstore/service/active_clients.py``).
 Tasks that use the disk are in ``kvstore/watchdog/watchdog.py``, and Raft's own are in
 ``raft/driver/cron.py``.
 """
@@ -52,13 +53,14 @@ class ServerCron:
         self._saturation = SaturationMonitor(
             service.node.loop, service.fair_queue, self._current_work
         )
-        self._was_halted = False  # at the last tick
-        self._had_primary_s = service.clock.now_s()  # when this node last kept up with one
-        self._checks_due_s = (
-            service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
-        )  # of clients and health
-        self._received = service.statistics.traffic.received.totals()  # before the last sleep
-        self._resumed = threading.Event()  # ends the long sleep of an idle node
+        self._was_halted = False  # Whether the node was halted at the last tick.
+        # When this node last had a primary and was not stalled.
+        self._had_primary_s = service.clock.now_s()
+        # When the next check of the clients and of the node's health is due.
+        self._checks_due_s = service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
+        # The totals of clients' traffic before the last sleep.
+        self._received = service.statistics.traffic.received.totals()
+        self._resumed = threading.Event()  # Setting it ends the long sleep of an idle node.
         service.node.internal.call_when_idleness_ends(self._resumed.set)
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
@@ -75,7 +77,8 @@ class ServerCron:
         self._resumed.set()
         if self._thread is not None:
             self._thread.join()
-        self._service.machine.background.share = 1.0  # the last save has no clients to yield to
+        # Let background work run at full speed, because the last save has no clients to yield to.
+        self._service.machine.background.share = 1.0
 
     def _run(self) -> None:
         while True:
@@ -86,15 +89,19 @@ class ServerCron:
 
     def _sleep(self) -> None:
         service = self._service
-        self._resumed.clear()  # first, so that no end of what is checked below is missed
-        # Raft does not see all requests: not PUBLISH, for example, or one that is still arriving.
+        # Clear the event before the checks below, so that a wake-up during them is not lost.
+        self._resumed.clear()
+        # Raft may be idle while clients are not: it does not see PUBLISH, or a request that is
+        # still arriving. So check the traffic too.
         before, self._received = self._received, service.statistics.traffic.received.totals()
         is_idle = service.node.internal.is_idle and before == self._received
         if not is_idle or service.needs_cron or self._listen_queues.needs_cron:
             self._stopped.wait(INTERVAL_S)
         elif not self._stopped.is_set():
             self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
-            self._had_primary_s = service.clock.now_s()  # its loss ends the idleness
+            # The node had a primary during this whole sleep, because losing it would have ended the
+            # sleep.
+            self._had_primary_s = service.clock.now_s()
 
     def tick(self) -> None:
         """Run every task once."""
@@ -102,7 +109,7 @@ class ServerCron:
         service.replies.enforce_limit()
         is_halted = bool(service.node.halt_reason)
         if is_halted and not self._was_halted:
-            self._close_clients()  # another node can answer them
+            self._close_clients()  # The clients should move to a node that can answer them.
         self._was_halted = is_halted
         self._disconnect_clients_if_cut_off()
         self._listen_queues.cron(service.clock.now_s())
@@ -118,7 +125,7 @@ class ServerCron:
             check_health(service, status)
 
     def _current_work(self) -> Iterator[Work]:
-        """Yield the request of each client that waits for this node."""
+        """Yield a description of each request that a client is waiting for, except blocked ones."""
         clients = local_clients(self._service)
         for client in map(clients.get, self._service.active_clients.ids()):
             if client is not None and client.activity.is_executing() and not client.is_blocked:
@@ -134,7 +141,10 @@ class ServerCron:
         if has_leader and not service.node.stall_reason:
             self._had_primary_s = now_s
         elif silent_s > timeout_s and has_leader:
-            service.feeds.tracking.invalidate_all()  # Messages still arrive, but no changes do.
+            # This node hears the primary but applies no changes, so client-side caches may be
+            # stale.
+            service.feeds.tracking.invalidate_all()
         elif silent_s > timeout_s:
-            # An election may have to be repeated. Other requests wait for two of these times as well.
+            # An election may have to be repeated, so blocked clients get two election timeouts, as
+            # other requests do.
             service.disconnect_waiting_clients(is_sure=silent_s > 2 * timeout_s)

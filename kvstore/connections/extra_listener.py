@@ -1,6 +1,6 @@
-"""A further listening socket for clients: another address of ``bind``, or the Unix socket.
+"""An additional listening socket for clients: another address of ``bind``, or the Unix socket.
 
-Each has a thread ``accept-extra``. Its clients share the connection slots of the ``TCPServer``.
+Each has its own thread ``accept-extra``. Its clients count against the limit of the ``TCPServer``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from kvstore.connections.connection_limit import LimitedTCPServer
 
 
 class ExtraListener(AcceptLoopServer):
-    """Accepts clients on a socket that listens already. Those that connect early wait in the backlog."""
+    """Accepts clients on a socket that is already listening. Until it starts, they wait in the
+    backlog.
+    """
 
     def __init__(self, listening: socket.socket, port: LimitedTCPServer) -> None:
         super().__init__(listening)

@@ -1,8 +1,8 @@
 """The listener for the client port.
 
-Runs on the threads ``accept-clients`` and ``accept-extra``, or on the event loop in their place
-(``kvstore/connections/loop_acceptor.py``). Each connection continues in
-``kvstore/connections/connection.py``.
+The threads ``accept-clients`` and ``accept-extra`` accept connections. Whenever accepting can't
+block, they let the event loop do it (``kvstore/connections/loop_acceptor.py``). Each connection
+continues in ``kvstore/connections/connection.py``.
 """
 
 from __future__ import annotations
@@ -48,11 +48,15 @@ from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-SHUTDOWN_DRAIN_S: Final = 3.0  # how long a stopping node waits for the last replies
-POLL_INTERVAL_S: Final = 0.1  # after an accept, until its thread tries again to lend the socket
-# The event loop accepts only with this many slots and threads free: an accepting thread may take some meanwhile.
+SHUTDOWN_DRAIN_S: Final = 3.0  # How long a stopping node waits for its last replies to be sent.
+# This long after an accept, the accepting thread tries again to lend its socket to the event loop.
+POLL_INTERVAL_S: Final = 0.1
+# The event loop accepts only while this many slots and threads are free, because an accepting
+# thread may take some of them at the same time.
 SPARE_SLOTS: Final = 16
-BURST_ACCEPTS_MAX: Final = 8  # new threads in one iteration: a write takes several iterations
+# In one iteration, the event loop accepts at most this many connections that need a new thread. A
+# write takes several iterations, so long iterations would slow it down.
+BURST_ACCEPTS_MAX: Final = 8
 
 
 def _refuse_plaintext(sock: socket.socket, peer_port: int) -> None:
@@ -70,23 +74,29 @@ class TCPServer(LimitedTCPServer):
     def __init__(
         self, host: str, port: int, *, clock: Clock = REAL_CLOCK, is_open: bool = True
     ) -> None:
-        """Unless ``is_open``, the port never listens: clients then use the Unix socket."""
+        """Bind the port. If ``is_open`` is False it never listens, and clients use the Unix socket."""
         super().__init__(host, port, clock)
         self._is_open = is_open
-        # Set by ``serve``. ``service`` is needed as soon as the node runs: see ``close_clients``.
+        # ``serve`` sets the next four fields. ``service`` must be set earlier, as soon as the node
+        # runs, because ``close_clients`` needs it.
         self.service: Service
         self.reader: ClientReader
         self.cron: ServerCron
         self._client_threads: ClientThreadPool
         self._unix_listener: UnixSocketListener | None = None
-        self._extra_listeners: list[ExtraListener] = []  # with that one
-        self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
+        self._extra_listeners: list[ExtraListener] = []  # This includes the Unix socket's listener.
+        self._acceptors: list[LoopAcceptor] = []  # There is one for each of ``sockets``.
         self._listen_queues = ListenQueues(lambda: self.sockets, self.request_queue_size)
-        self._connections: dict[int, ClientConnection] = {}  # by client id
-        # The slots beyond the limit, by accepted socket. Guarded by ``_slot_freed``.
+        self._connections: dict[int, ClientConnection] = {}  # The open connections, by client id.
+        # The reserved slots in use, by accepted socket. They let operators connect beyond the
+        # limit. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
-        self._uses_thread_reserve = False  # a reserved connection got a thread that no other could
-        self._is_shut = False  # set before ``close_clients`` iterates over the connections
+        # True if a reserved connection has taken a thread from the reserve that regular connections
+        # must leave free.
+        self._uses_thread_reserve = False
+        # True once accepting has stopped. It is set before ``close_clients`` goes through the
+        # connections, so a connection that opens later closes itself.
+        self._is_shut = False
 
     def open_unix_socket(self, path: Path, mode: int = SOCKET_MODE, group: str = "") -> None:
         """Also accept clients on a Unix socket, once ``serve`` is called. Raises AddressError."""
@@ -94,9 +104,10 @@ class TCPServer(LimitedTCPServer):
         self._extra_listeners.append(self._unix_listener)
 
     def open_address(self, host: str) -> None:
-        """Also accept clients at this address. As in ``bind``, one after a dash may be skipped.
+        """Also accept clients at this address. Raises AddressError.
 
-        Raises AddressError.
+        As in Redis' ``bind``, an address that begins with a dash is optional, and is skipped if it
+        can't be bound.
         """
         try:
             listening = listen(host.removeprefix("-"), self.socket.getsockname()[1])
@@ -157,7 +168,9 @@ class TCPServer(LimitedTCPServer):
         return list(self._connections.values())
 
     def move_clients(self) -> bool:
-        """Refuse new connections, and serve on while clients move. Returns whether that took time."""
+        """Stop accepting, and move the failover clients to other nodes. Returns whether it had to
+        wait.
+        """
         self._stop_accepting()
         self._close_listening_sockets()
         return ClientMover(self.service, self._list_connections).run()
@@ -206,7 +219,7 @@ class TCPServer(LimitedTCPServer):
     def step_down(self) -> None:
         """Close the clients that need the primary itself, now that another node leads."""
         if self.service.settings.witness:
-            return  # no client took a witness for the primary
+            return  # No client has taken a witness for the primary.
         if not self.service.serves_as_secondary:
             self.close_clients()
             return
@@ -222,7 +235,12 @@ class TCPServer(LimitedTCPServer):
         self._lend(0)
 
     def _lend(self, index: int) -> None:
-        """Lend one of ``sockets`` to the event loop. In a burst, threads then start in the background."""
+        """Let the event loop accept on one of ``sockets``, and sleep until it gives the socket
+        back.
+
+        If more clients are waiting and no thread is idle, new threads start in the background from
+        now on, so that the event loop need not wait for them.
+        """
         if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
             self._client_threads.starter.activate()
         self._acceptors[index].lend()
@@ -238,13 +256,17 @@ class TCPServer(LimitedTCPServer):
         return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
 
     def _is_thread_reserve_free(self) -> bool:
-        """Whether no client thread belongs to the reserve. A regular connection would keep it."""
+        """Whether all client threads are outside the reserve that is kept for operators.
+
+        If one is not, idle threads must not go to regular connections, which could keep that thread
+        for ever.
+        """
         if self._uses_thread_reserve and self._allows(1):
             self._uses_thread_reserve = False
         return not self._uses_thread_reserve
 
     def _allows(self, threads_count: int) -> bool:
-        """Whether the task limit has room for so many threads, after those that have yet to start."""
+        """Whether the system's limit allows this many more threads, besides those waiting to start."""
         pending_count = self._client_threads.starter.pending_count
         return self._task_limit.allows_thread(count=pending_count + threads_count)
 
@@ -252,7 +274,9 @@ class TCPServer(LimitedTCPServer):
         self.process_request(*accept_client(listening))
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Serve a new connection, unless its client has given up in the listen queue."""
+        """Serve a new connection, unless its client timed out in the listen queue during its
+        handshake.
+        """
         assert isinstance(request, socket.socket)
         if has_timed_out(request):
             self._listen_queues.on_timed_out(
@@ -265,19 +289,26 @@ class TCPServer(LimitedTCPServer):
 
     @property
     def slots_max(self) -> int:
-        """The ``--max-clients`` limit, minus the clients on ``--http-port``, plus the reserved ones."""
+        """The number of slots: ``--max-clients``, minus the HTTP clients, plus the reserved slots
+        in use.
+        """
         service = self.service
         return service.settings.max_clients - service.http_clients_count + len(self._reserved)
 
     def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
-        """Take a reserved slot. May wait for EVICTION_WAIT_S."""
+        """Take one of the slots that are reserved for operators. Returns False if none can be
+        freed.
+
+        May wait for EVICTION_WAIT_S.
+        """
         may_run = self._client_threads.has_idle_thread or self._task_limit.allows_thread(
             reserved_connections.TASK_RESERVE_SHARE, self._client_threads.starter.pending_count + 1
         )
         with self._slot_freed:
             if not may_run and not self._evict_reserved():
                 return False
-            # The other accepting thread may take the freed slot first.
+            # Check again after each eviction, because another accepting thread may take the freed
+            # slot first.
             while len(self._reserved) >= reserved_connections.RESERVED_SLOTS:
                 if not self._evict_reserved():
                     return False
@@ -307,7 +338,9 @@ class TCPServer(LimitedTCPServer):
         return self._may_reuse_thread() or self._allows(1)
 
     def start_serving(self, request: socket.socket, client_address: object) -> None:
-        """Give a connection its thread, which stays asleep unless opening it may block."""
+        """Give a connection its thread. The thread stays asleep, unless opening the connection may
+        block.
+        """
         assert isinstance(client_address, tuple)
         address = f"{client_address[0]}:{client_address[1]}"
         thread = self._client_threads.acquire(self.service.statistics.connections_count + 1)
@@ -335,7 +368,9 @@ class TCPServer(LimitedTCPServer):
         return self.service.certificates is not None and request.family != socket.AF_UNIX
 
     def _try_promote(self, request: object) -> bool:
-        """Make a reserved connection a regular one if there is room. Returns whether it is one."""
+        """Turn a reserved connection into a regular one if a slot is free. Returns whether it is
+        regular.
+        """
         with self._slot_freed:
             if (slot := self._reserved.get(request)) is None:
                 return True
@@ -346,7 +381,7 @@ class TCPServer(LimitedTCPServer):
             return slot.is_promoted
 
     def close_request(self, request: object) -> None:
-        """Release a connection's slot. A regular one goes to a reserved connection, operators first."""
+        """Release a connection's slot, and offer it to the reserved connections, operators first."""
         if not self._reserved:
             super().close_request(request)
             return
@@ -359,7 +394,9 @@ class TCPServer(LimitedTCPServer):
     def _open(
         self, request: socket.socket, sock: socket.socket, address: str, thread: ClientThread
     ) -> None:
-        """Begin to serve a client on ``sock``: the accepted socket ``request``, or its TLS wrapper."""
+        """Begin to serve a client on ``sock``, which is the accepted socket ``request`` or its TLS
+        wrapper.
+        """
 
         def on_closed(closed: ClientConnection) -> None:
             del self._connections[closed.client.id]
@@ -374,18 +411,22 @@ class TCPServer(LimitedTCPServer):
         )
         slot.client = connection.client
         self._connections[connection.client.id] = connection
-        if self._is_shut:  # the handshake took until now
+        if self._is_shut:  # The server began to shut down during the TLS handshake.
             connection.stop_reading()
         connection.open()
 
     def _release(self, request: socket.socket, thread: ClientThread) -> None:
-        self._client_threads.release(thread)  # first: the slot's next owner may need it
+        # Release the thread before the slot, because the slot's next owner may need a thread.
+        self._client_threads.release(thread)
         self.shutdown_request(request)
 
     # ---- Threads client-N ----
 
     def _open_when_ready(self, request: socket.socket, address: str, thread: ClientThread) -> None:
-        """Open a connection after any TLS handshake, and a reserved one only if its client speaks."""
+        """Do the TLS handshake if there is one, then open the connection. This may block.
+
+        A connection in a reserved slot is opened only if its client sends something in time.
+        """
         slot = self.slot_of(request)
         sock = request if slot.await_client() else None
         if sock is not None and self._may_speak_tls(request):

@@ -1,10 +1,11 @@
-"""Accepting connections on the event loop, while that can't block.
+"""Accepts connections on the event loop, as long as that can't block.
 
-``socketserver``'s thread accepts one connection at a time, and hands the interpreter lock back and
-forth with the event loop for each. The loop accepts a whole burst, whose first requests then share
-a batch. So the accepting thread lends it the listening socket for as long as there are free slots,
-and client threads are idle or start in the background. It takes the socket back for the rest: to
-start a thread, to evict a client, or to wait for file descriptors.
+The thread of ``socketserver`` accepts one connection at a time, and trades the GIL with the event
+loop for each. The event loop can accept a whole burst, whose first requests then share a batch.
+
+So the accepting thread lends the listening socket to the event loop while there are free slots, and
+client threads are idle or start in the background. It takes the socket back for anything that may
+block: starting a thread, evicting a client, or waiting for file descriptors.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 
 from raft.transport.event_loop import EventLoop
 
-ACCEPTS_MAX: Final = 64  # in one iteration
+ACCEPTS_MAX: Final = 64  # The most connections that one iteration of the event loop accepts.
 
 
 class LoopAcceptor:
@@ -29,9 +30,11 @@ class LoopAcceptor:
         can_accept: Callable[[int], bool],
         accept: Callable[[], None],
     ) -> None:
-        """``accept`` serves one connection. It must not block if ``can_accept`` has returned True.
+        """``accept`` accepts and serves one connection. It must not block if ``can_accept``
+        returned True.
 
-        That gets the number of connections which this iteration has accepted.
+        The argument of ``can_accept`` is the number of connections accepted in this iteration so
+        far.
         """
         listening.setblocking(False)
         self._loop, self._fd = loop, listening.fileno()
@@ -40,10 +43,14 @@ class LoopAcceptor:
         self._is_stopped = False
 
     def lend(self) -> None:
-        """Let the event loop accept, and sleep until it can't go on. For the accepting thread."""
+        """Let the event loop accept, and sleep until it gives the socket back. Accepting thread
+        only.
+        """
         self._returned.clear()
         if self._can_accept(0) and not self._is_stopped:
-            self._loop.register(self._fd, self._on_readable, is_peer=True)  # not a client yet
+            # With ``is_peer``, the event loop treats the socket like a peer's, and not like a
+            # client's. It may then call back even if no connection is waiting.
+            self._loop.register(self._fd, self._on_readable, is_peer=True)
             self._returned.wait()
             self._loop.unregister(self._fd)
 
@@ -55,7 +62,9 @@ class LoopAcceptor:
     def _on_readable(self) -> None:
         for accepted_count in range(ACCEPTS_MAX):
             if not self._can_accept(accepted_count):
-                if not accepted_count:  # otherwise no further connection may be waiting
+                # Give the socket back only if a connection is certainly waiting. After an accept
+                # there may be none, and if there is one, this method is called again.
+                if not accepted_count:
                     self._give_back()
                 return
             try:

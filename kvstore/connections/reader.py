@@ -2,10 +2,12 @@
 
 It reads the socket of each client whose thread is asleep, asks ``choose_route``
 (``kvstore/execution/routing.py``) how the next request is to run, and sends it that way. AUTH, and
-EXEC after WATCH, first wait for a barrier (``kvstore/service/barriers.py``), and are then routed again.
+EXEC after WATCH, first wait for a barrier (``kvstore/service/barriers.py``), and are then routed
+again.
 
-Parsing precedes the fair queue, so it has a bound of its own: an iteration parses one quantum of long
-inputs. The others are postponed, in the order of their arrival, and short inputs go ahead of them.
+Parsing happens before the fair queue can limit a client, so it has a limit of its own. One
+iteration spends at most a *quantum*, a few milliseconds, on parsing long inputs. Further long
+inputs are postponed in the order of their arrival, and short inputs go ahead of them.
 
 Everything here runs on the thread ``raft-loop``, and must not block.
 """
@@ -33,7 +35,7 @@ from raft.transport.sockets import SocketReader
 
 
 class _Waiting(NamedTuple):
-    """The connections behind a barrier that has started."""
+    """A barrier that has been started, and the connections that wait for it."""
 
     barrier: Barrier
     connections: list[ClientConnection]
@@ -53,34 +55,43 @@ class ClientReader:
         self._batch = Batch(service)
         # Calls for the next iteration, just before its batch starts. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
-        # The connections that have reached a barrier in this iteration, and share it.
+        # The connections that have asked for a barrier in this iteration. Those that need the same
+        # barrier share it.
         self._new_barriers: dict[Barrier, list[ClientConnection]] = {}
-        self._timed_barriers: deque[_Waiting] = deque()  # of earlier iterations, oldest first
+        # The started barriers that have a timeout, oldest first.
+        self._timed_barriers: deque[_Waiting] = deque()
         # The connections with a long input to parse, each with the estimated time for that.
         self._postponed: deque[tuple[ClientConnection, float]] = deque()
-        self._parsed_s = 0.0  # the estimates for the long inputs of this iteration
+        self._parsed_s = 0.0  # The estimated time spent on long inputs in this iteration.
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
         self._loop.steps = self._order_steps()
-        self._loop.wake()  # some may have been scheduled already
+        self._loop.wake()  # Some of the steps may have been scheduled already.
 
     def _order_steps(self) -> list[Step]:
-        """The store's part of an iteration, which is step 4 of ``Driver.run_iteration``."""
+        """Return the store's steps in each iteration of the event loop, in the order in which they
+        run.
+
+        ``Driver.run_iteration`` runs them after it has read the sockets.
+        """
         return [
-            # Serve blocked clients. Precedes the batch: they have waited longer for an element.
+            # Serve blocked clients before the batch starts, because they have waited longer for an
+            # element.
             self._service.blocked_clients.step,
-            # Go on with pipelines and logins. Precedes the batch, which their requests join.
+            # Continue pipelines and logins before the batch starts, so that their requests can join
+            # it.
             self._deferred_step,
             self._barrier_step,
             # Send what was published so far, and answer the publishers.
             self._feeds.step,
-            # Start the batch. Precedes the pops' acknowledgments, which can share its commit.
+            # Start the batch before popped elements are acknowledged, so that both can share a
+            # commit.
             self._batch.step,
             self._service.pop_acks.step,
-            # Go on with new connections. Follows the batch: established ones are served first.
+            # Serve new connections after the batch, because established connections go first.
             self.handshakes.step,
             self.pacers.closes.step,
-            # Wake the clients' threads. Comes last, because they compete with this one for the GIL.
+            # Wake the clients' threads last, because they compete with the event loop for the GIL.
             self.pacers.requests.step,
             self.pacers.exits.step,
         ]
@@ -102,13 +113,15 @@ class ClientReader:
     # ---- Thread raft-loop ----
 
     def try_charge_parsing(self, cost_s: float) -> bool:
-        """Whether this iteration may parse an input of this cost. If so, the cost is counted."""
+        """Whether this iteration still has time to parse an input of this cost. If so, charge the
+        cost.
+        """
         if cost_s <= SHORT_S:
             return True
         if self._postponed or self._parsed_s >= self._service.fair_queue.quantum_s:
             return False
         self._parsed_s += cost_s
-        self._deferred_step.schedule()  # which begins the next quantum
+        self._deferred_step.schedule()  # That step resets the budget for the next iteration.
         return True
 
     def postpone(self, connection: ClientConnection, cost_s: float) -> None:
@@ -116,7 +129,9 @@ class ClientReader:
         self._postponed.append((connection, cost_s))
 
     def _parse_postponed(self) -> None:
-        """Spend the rest of this iteration's quantum, and begin the next one."""
+        """Parse postponed inputs until this iteration's time for parsing is used up, then reset
+        that time.
+        """
         while self._postponed and self._parsed_s < self._service.fair_queue.quantum_s:
             connection, cost_s = self._postponed.popleft()
             self._parsed_s += cost_s
@@ -127,7 +142,11 @@ class ClientReader:
             self._deferred_step.schedule()
 
     def _run_deferred(self) -> None:
-        """Run the deferred calls. New ones wait for the next iteration, so that no pipeline starves others."""
+        """Run the deferred calls.
+
+        Calls that are deferred meanwhile wait for the next iteration, so that one pipeline can't
+        starve other clients.
+        """
         for _ in range(len(self._deferred)):
             self._deferred.popleft()()
         if self._parsed_s or self._postponed:
@@ -148,7 +167,8 @@ class ClientReader:
         client = connection.client
         client.passed_barrier = passed_barrier
         try:
-            # After a failover, the client's thread decides whether the rest may still run.
+            # After a failover, the client's thread decides whether the rest of the pipeline may
+            # still run.
             is_same_leader = client.last_request.leader_changes == self._leader_changes
             may_run = is_same_leader and not client.is_closing
             if may_run and self._dispatch(connection, ()):
@@ -165,7 +185,10 @@ class ClientReader:
         return self._service.node.internal.leader_changes
 
     def _dispatch(self, connection: ClientConnection, received: Sequence[list[bytes]]) -> bool:
-        """Send the connection's next request along its route. Returns False if that is its thread."""
+        """Send the connection's next request along its route.
+
+        Returns False if the client's thread must run the request.
+        """
         batch = self._batch
         # Schedule the batch for every route, because starting it also expires the shortcut's cache.
         batch.step.schedule()
@@ -180,19 +203,22 @@ class ClientReader:
         return True
 
     def _try_run_local(self, connection: ClientConnection) -> bool:
-        """Answer the connection's next commands if they can't block. False: its thread must run them."""
+        """Answer the connection's next commands on the event loop.
+
+        Returns False if the first of them turns out to need the client's thread.
+        """
         try:
             replies = connection.execute_on_loop()
         except BarrierNeededError as needed:
             connection.transition("begin_batch")
             self._new_barriers.setdefault(needed.barrier, []).append(connection)
             self._barrier_step.schedule()
-            return True  # continues in ``_advance_barriers``
+            return True  # Continues in ``_advance_barriers``.
         if not replies:
             return False
         connection.transition("begin_batch")
         if self._feeds.has_deferred_messages:
-            # A publisher is answered after its message has left.
+            # Reply to PUBLISH only after its message has been sent.
             self._feeds.call_after_flush(partial(connection.send_batch_reply, replies))
         else:
             connection.send_batch_reply(replies)
@@ -201,7 +227,7 @@ class ClientReader:
     # ---- Barriers before a command ----
 
     def _advance_barriers(self) -> None:
-        """Start the new barriers, and let overdue commands go on without theirs."""
+        """Start the new barriers, and resume the connections whose barrier has timed out."""
         now_s, timed = self._service.clock.now_s(), self._timed_barriers
         while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
             self._on_passed(timed.popleft(), None)
@@ -214,7 +240,12 @@ class ClientReader:
         self._barrier_step.timer.reschedule(timed[0].deadline_s if timed else math.inf)
 
     def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
-        """Resume the connections, and forget them: both the barrier and its deadline end up here."""
+        """Resume the connections that waited for a barrier. After an error, their threads take
+        over.
+
+        This can be called twice, when the barrier times out and when it is passed. The first call
+        empties the list, so the second does nothing.
+        """
         due, waiting.connections[:] = waiting.connections[:], []
         for connection in due:
             if error is None:

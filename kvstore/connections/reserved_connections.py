@@ -1,14 +1,14 @@
 """Reserved connections: a few beyond ``--max-clients``, so that an operator can reach a full node.
 
 PostgreSQL keeps such connections for superusers. Here applications and operators often share one
-user, so the commands decide.
+user, so an operator is recognized by the commands that the connection sends.
 
-Rule 1: a reserved connection may send a client library's handshake and probe, and administration commands
-that its user may run. At any other command it gets Redis' error for too many clients, and is
-closed. The same happens if it sends nothing for SILENCE_S.
+Rule 1: a reserved connection may send a client library's handshake and probe, and the administration
+commands that its user may run. At any other command it gets Redis' error for too many clients, and is
+closed. The same happens if it sends nothing for SILENCE_S after connecting.
 Rule 2: it never waits for a CLIENT PAUSE. A command that a pause would hold is refused as in rule 1.
 Rule 3: if all reserved slots are taken, a new connection evicts another: see ``next_to_evict``.
-Rule 4: it is promoted to a regular connection as soon as there is room.
+Rule 4: it is promoted to a regular connection as soon as a regular slot is free.
 
 ``kvstore/connections/listener.py`` hands out the slots. Commands run on the client's thread.
 """
@@ -39,10 +39,11 @@ from raft.transport.tls import TlsSocket
 
 RESERVED_SLOTS: Final = 16
 SILENCE_S: Final = 1.0
-# Their threads leave this share of the thread reserve free, which is more than health checks leave.
+# Reserved connections leave this share of the node's spare threads unused. HTTP health checks leave
+# less, so they still get a thread when operators no longer do.
 TASK_RESERVE_SHARE: Final = 0.75
 
-# A name without a subcommand stands for all of them.
+# A command name without a subcommand allows all of its subcommands.
 _ADMINISTRATION_COMMANDS: Final = frozenset(
     (
         *("STATUS", "INFO", "ROLE", "TOP", "MEMORY", "SLOWLOG", "LATENCY", "HELP"),
@@ -53,10 +54,10 @@ _ADMINISTRATION_COMMANDS: Final = frozenset(
 
 
 def is_administration(client: Client, argv: list[bytes]) -> bool:
-    """Whether this is an administration command that the client may run, and no pause holds."""
+    """Whether this is an administration command that the client may run, and that is not paused."""
     name = registry.command_name(argv[0])
     is_listed = not _ADMINISTRATION_COMMANDS.isdisjoint((name, registry.full_command_name(argv)))
-    # With a subcommand, CLUSTER is the discovery of an application's cluster client.
+    # Only a bare CLUSTER is for operators. Applications use its subcommands to discover the nodes.
     if not (is_listed or (name == "CLUSTER" and len(argv) == 1)):
         return False
     client.refresh_user()
@@ -65,7 +66,8 @@ def is_administration(client: Client, argv: list[bytes]) -> bool:
 
 
 def _is_handshake_or_probe(argv: Argv) -> bool:
-    # A probe concerns connections that the node has accepted.
+    # ONCE PROBE is allowed because it asks about other connections, which the node has already
+    # accepted.
     is_probe = [*argv[:2]] == [b"ONCE", b"PROBE"]
     return is_probe or Treatment.ALLOWED_WHEN_FULL in handshake_treatment(argv)
 
@@ -80,11 +82,11 @@ class ReservedSlot(ConnectionSlot):
         super().__init__(sock)
         self.try_promote = try_promote
         self.is_promoted = False
-        self.is_operator = False  # it has sent an administration command
-        self.used_s = service.clock.now_s()  # when it connected, or sent its last command
+        self.is_operator = False  # The client has sent an administration command.
+        self.used_s = service.clock.now_s()  # When the client connected, or sent its last command.
         self._service = service
-        # Guards setting the next three: a refusal is not sent for a command that runs, nor within a
-        # reply or a TLS handshake.
+        # Guards setting the next three fields. It ensures that the refusal is never sent while a
+        # command runs, in the middle of a reply, or during a TLS handshake.
         self._lock = threading.Lock()
         self.is_refused = False
         self._is_answering = False
@@ -96,7 +98,10 @@ class ReservedSlot(ConnectionSlot):
         return super().start_tls(context)
 
     def await_client(self) -> bool:
-        """Wait for the first bytes, or for those after the TLS handshake. Refuses a silent client."""
+        """Wait for the client's first bytes, or for the first ones after the TLS handshake.
+
+        A client that stays silent for SILENCE_S is refused, and the result is then False.
+        """
         self._is_in_handshake = False
         has_sent = isinstance(self.sock, TlsSocket) and self.sock.has_buffered
         if not (has_sent or wait_readable(self.sock, SILENCE_S) or self.try_promote()):
@@ -105,7 +110,10 @@ class ReservedSlot(ConnectionSlot):
 
     @contextmanager
     def answering(self) -> Iterator[bool]:
-        """A context for one command and its reply. Gives False if the client has been refused."""
+        """Keep ``refuse`` from sending its error while one command is being answered.
+
+        The context's value is False if the client has already been refused.
+        """
         with self._lock:
             self.used_s, self._is_answering = self._service.clock.now_s(), True
             may_run = not self.is_refused
@@ -115,7 +123,10 @@ class ReservedSlot(ConnectionSlot):
             self._is_answering = False
 
     def refuse(self) -> None:
-        """Run no further command, and tell the client why if it can read that now. Does not block."""
+        """Run no further command of this client. Does not block.
+
+        The client is sent an error, unless a reply or a TLS handshake is in progress.
+        """
         with self._lock:
             if self.is_refused:
                 return
@@ -127,9 +138,10 @@ class ReservedSlot(ConnectionSlot):
 
 
 def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
-    """The key of a slot that is closing anyway, or else of the least recently used one.
+    """Return the key of the slot to evict: one that is closing anyway, or the least recently used.
 
-    Operators are exempt, but with half of the slots at most: some libraries send INFO on connecting.
+    Operators are spared, but only in up to half of the slots. Some libraries send INFO when they
+    connect, and so look like operators.
     """
     by_use = sorted(slots, key=lambda key: (not slots[key].is_refused, slots[key].used_s))
     operators = [key for key in by_use if slots[key].is_operator and not slots[key].is_refused]
@@ -162,7 +174,9 @@ class ReservedConnection(ClientConnection):
         receiver: SocketReader,
         dispatch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
     ) -> bool:
-        """Like ``ClientConnection.read``, but the event loop leaves all commands to the client thread."""
+        """Read from the socket. Until the connection is promoted, all commands go to the client's
+        thread.
+        """
         if self._may_run_on_loop:
             return super().read(receiver, dispatch)
 
@@ -184,7 +198,8 @@ class ReservedConnection(ClientConnection):
                 slot.refuse()
             with slot.answering() as may_run:
                 if not may_run:
-                    # As after a protocol error, the rest is drained so that the error can be read.
+                    # Close as after a protocol error: the remaining input is discarded first, so
+                    # that the client can read the error.
                     self._parser.broken = True
                     self.client.close_after_reply()
                     return
@@ -196,7 +211,8 @@ class ReservedConnection(ClientConnection):
         if is_administration(self.client, item):
             self._slot.is_operator = True
             return True
-        # An application's PING must not find a full node healthy.
+        # Only an operator may PING. An application's health check must not find a full node
+        # healthy.
         is_operators_ping = self._slot.is_operator and item[0].upper() == b"PING"
         is_harmless = is_operators_ping or _is_handshake_or_probe(item)
         return is_harmless and not admission.is_paused(self.client, item)

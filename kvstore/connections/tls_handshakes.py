@@ -3,11 +3,11 @@
 After a failover, hundreds of clients connect at once. A thread for each handshake would cost more
 than the cryptography, and the threads would take the GIL from the established connections.
 
-Rule 1: handshakes run last in an iteration, and for as long as the rest of it took, within limits.
-So they neither hold up requests for long, nor starve under load.
-Rule 2: one that has begun goes before a new one, and none begins if its client has left.
-Rule 3: a client has TLS_HANDSHAKE_S for its first bytes, and as long again for the rest. The wait
-for its first turn does not count.
+Rule 1: in each iteration of the event loop, handshakes run after the requests. They get as much time
+as the rest of the iteration took, within limits. So they neither delay requests for long, nor starve.
+Rule 2: a handshake that has begun goes before a new one, and none begins if its client has left.
+Rule 3: a client has TLS_HANDSHAKE_S to send its first bytes, and as long again for the rest. The time
+until the node starts on its handshake does not count.
 
 ``kvstore/connections/listener.py`` continues with each connection.
 """
@@ -36,7 +36,8 @@ from raft.transport.tls import HELLO_BYTE, TlsSocket
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_S: Final = 10.0
-# The limits of rule 1. One step always runs, however long it takes.
+# The limits on the time and the number of handshake steps in one iteration of the event loop. At
+# least one step always runs, however long it takes.
 TURN_S_MIN: Final = 0.002
 TURN_S_MAX: Final = STEP_S_MAX / 2
 TURN_STEPS_MAX: Final = 64
@@ -44,13 +45,17 @@ TURN_STEPS_MAX: Final = 64
 
 @dataclass(eq=False, slots=True)
 class Handshake:
-    """A connection from its accept to the end of its handshake, which calls one of the three."""
+    """A connection between its accept and the end of its TLS handshake.
+
+    Exactly one of the three callbacks is called at the end.
+    """
 
     slot: ConnectionSlot
     address: str
     on_done: Callable[[socket.socket], None]
     on_failed: Callable[[], None]
-    on_blocking: Callable[[], None]  # it speaks no TLS, or sending would block: a thread goes on
+    # Called if the client does not speak TLS, or if sending would block. A thread then takes over.
+    on_blocking: Callable[[], None]
     deadline_s: float = math.inf
 
 
@@ -60,11 +65,13 @@ class TlsHandshakes:
     def __init__(self, service: Service, listen_queues: ListenQueues) -> None:
         self._service, self._listen_queues = service, listen_queues
         self._loop, self._clock = service.node.loop, service.clock
-        self._unfinished: set[Handshake] = set()  # any thread may add
-        # Those whose client has sent something. Owner: raft-loop.
+        self._unfinished: set[Handshake] = set()  # Any thread may add to this set.
+        # The handshakes with input to process: those that have not begun, and those that have. Only
+        # the event loop uses these queues.
         self._new: deque[Handshake] = deque()
         self._begun: deque[Handshake] = deque()
-        self._waiting_since_s = 0.0  # the end of the last turn, or when the queues were last empty
+        # Since when the queued handshakes have been waiting for the event loop.
+        self._waiting_since_s = 0.0
         self.step = Step(self._loop, self._take_turn)
 
     # ---- Any thread ----
@@ -84,7 +91,10 @@ class TlsHandshakes:
                 handshake.slot.disconnect()
 
     def start_tls(self, slot: ConnectionSlot) -> TlsSocket:
-        """Wrap a socket whose first bytes are those of TLS. Raises OSError, also if the client has left."""
+        """Wrap the socket of a client that has begun a TLS handshake.
+
+        Raises OSError if that fails, or if the client has already left.
+        """
         certificates, settings = self._service.certificates, self._service.settings
         assert certificates is not None
         if is_closed_by_peer(slot.sock):
@@ -93,7 +103,7 @@ class TlsHandshakes:
         return slot.start_tls(certificates.loaded_server_context(mode))
 
     def log_failure(self, slot: ConnectionSlot, address: str, error: OSError) -> None:
-        """Warn of a handshake that has begun and failed."""
+        """Log a warning for a failed connection, but only if its TLS handshake had begun."""
         if isinstance(slot.sock, TlsSocket):
             log.warning("no TLS with client=%s: %s", address, describe_error(error))
 
@@ -114,7 +124,10 @@ class TlsHandshakes:
         self.step.schedule()
 
     def _take_turn(self) -> None:
-        """Go on with the handshakes whose clients have sent something, for the time of rule 1."""
+        """Advance the handshakes that have input, for about as long as they have had to wait.
+
+        That gives handshakes up to half of the event loop's time. At least one step always runs.
+        """
         now_s = self._clock.now_s()
         until_s = now_s + min(max(now_s - self._waiting_since_s, TURN_S_MIN), TURN_S_MAX)
         for _ in range(TURN_STEPS_MAX):
@@ -132,7 +145,8 @@ class TlsHandshakes:
         except OSError as error:
             self.log_failure(handshake.slot, handshake.address, error)
             sock = handshake.slot.sock
-            if not isinstance(sock, TlsSocket) and has_timed_out(sock):  # before its first turn
+            # Count a client that gave up before the node had started on its handshake.
+            if not isinstance(sock, TlsSocket) and has_timed_out(sock):
                 self._listen_queues.on_timed_out(
                     self._clock.now_s(), gone_s=seconds_since_close(sock)
                 )
@@ -147,7 +161,11 @@ class TlsHandshakes:
             then()
 
     def _advance(self, handshake: Handshake) -> Callable[[], None] | None:
-        """Process what has arrived. Returns the call that ends the handshake, if it is over here."""
+        """Process the input of one handshake.
+
+        Returns the callback to call if the event loop is done with it, or None if more input is
+        needed.
+        """
         sock = handshake.slot.sock
         try:
             if not isinstance(sock, TlsSocket):

@@ -1,8 +1,8 @@
 """The listener for ``--unix-socket``.
 
-Rule: a file is removed only if it is a socket that nobody listens on, or this process's own.
+Rule: a socket file is removed only if nobody listens on it, or if this process has created it.
 
-``kvstore/connections/extra_listener.py`` accepts its clients.
+``kvstore/connections/extra_listener.py`` accepts the clients.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ class UnixSocketListener(ExtraListener):
         self._file = self._path.lstat()
 
     def remove_file(self) -> None:
-        """Remove the socket file, unless another process has replaced it, or the socket is closed.
+        """Remove the socket file, unless another process has replaced it.
 
-        A later file can reuse an inode number, but not while the old file is open.
+        The file is recognized by its inode number. Another file can reuse that number once the
+        socket is closed, so nothing is removed after that.
         """
         with suppress(OSError):
             if self.socket.fileno() >= 0 and os.path.samestat(self._path.lstat(), self._file):
@@ -53,13 +54,15 @@ class UnixSocketListener(ExtraListener):
 
 
 def _lock_if_possible(directory: int) -> None:
-    """Raises BlockingIOError if another process has the lock."""
+    """Lock a directory, if its file system can. Raises BlockingIOError if another process has the
+    lock.
+    """
     try:
         fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise
     except OSError:
-        pass  # some file systems, such as NFS, can't lock a directory
+        pass  # Some file systems, such as NFS, can't lock a directory.
 
 
 def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.socket:
@@ -68,8 +71,8 @@ def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.so
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         directory = os.open(path.parent, os.O_RDONLY)
-        # Otherwise two nodes starting together could both find a stale file, and one would remove
-        # the other's new socket.
+        # Without the lock, two nodes that start together could both find a stale file, and one
+        # would remove the other's new socket.
         _lock_if_possible(directory)
         if _is_stale_socket(path):
             path.unlink()
@@ -95,7 +98,7 @@ def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.so
 
 
 def check_socket_file(path: Path, group: str = "") -> None:
-    """Raises AddressError if ``listen_at`` is bound to fail. It changes nothing."""
+    """Raise AddressError if ``listen_at`` is certain to fail. This changes nothing."""
     if not path.parent.is_dir():
         raise AddressError(f"can't listen on {path}: there is no directory {path.parent}")
     if not os.access(path.parent, os.W_OK):
@@ -136,6 +139,6 @@ def _is_stale_socket(path: Path) -> bool:
             probe.connect(str(path))
         except ConnectionRefusedError:
             return True
-        except BlockingIOError:  # the listener's backlog is full
+        except BlockingIOError:  # A process is listening, but its backlog is full.
             pass
     raise SocketTakenError(f"can't listen on {path}: another process does")
