@@ -1,12 +1,13 @@
-"""``ActiveClients``: the clients that may have changed lately, and an index of all clients.
+"""``ActiveClients``: tracks which clients may have changed recently, and keeps an index of all
+clients.
 
-An idle client must cost nothing, so neither the cron nor a report may look at every client. A client
-is *active* from any change of its connection until the next check finds it at rest
-(``kvstore/connections/client_timeouts.py``). The index remembers what reports need to know about the
-others, and looks again only at the active ones.
+An idle client must cost nothing, so neither the cron nor a report may visit every client. A client
+is *active* from any change of its connection until the next check finds it without a request
+(``kvstore/connections/client_timeouts.py``). The index caches what reports need to know about each
+client, and refreshes that only for the active ones.
 
-Rule: mark a client after the change, not before it. A check unmarks a client before it looks at it, so
-either that check or the next one sees the change.
+Rule: mark a client as active after the change, not before it. A check unmarks a client before it
+reads the client's state, so either that check or the next one sees the change.
 """
 
 from __future__ import annotations
@@ -20,12 +21,13 @@ _Key = TypeVar("_Key")
 
 
 class ClientGroup(NamedTuple):
-    """What the connections of one application have in common."""
+    """The host, name and user that the connections of one application have in common."""
 
     host: str
     name: bytes
     user: str
-    is_tool: bool  # its last command only observed the cluster, as STATUS does
+    # True if the client's last command only observed the cluster, as STATUS does.
+    is_tool: bool
 
 
 class IndexedClient(Protocol):
@@ -43,10 +45,12 @@ class ActiveClients:
     def __init__(self, clients: Mapping[int, IndexedClient]) -> None:
         """``clients`` has the connected clients by id, and is kept up to date by its owner."""
         self._clients = clients
-        self._ids: set[int] = set()  # of the active clients, and of those that have just left
-        # Takes a client's id. Each request calls it, so it is not wrapped in a method.
+        # The ids of the active clients, and of those that have just left.
+        self._ids: set[int] = set()
+        # ``mark(client_id)`` marks a client as active. Every request calls it, so it is the set's
+        # own method rather than a wrapper.
         self.mark: Final = self._ids.add
-        # Guards the index, which is the following fields. Held for memory work only.
+        # Guards the following fields, which form the index. It is held only for work in memory.
         self._lock = threading.Lock()
         self._groups_by_id: dict[int, ClientGroup] = {}
         self._group_sizes = Counter[ClientGroup]()
@@ -93,7 +97,9 @@ class ActiveClients:
             self._regroup_locked(client_id, None if client is None else client.group)
 
     def _regroup_locked(self, client_id: int, group: ClientGroup | None) -> None:
-        """Move a client to this group. None means that it has left."""
+        """Move a client to another group in the index. A ``group`` of None means that the client
+        has left.
+        """
         previous = self._groups_by_id.get(client_id)
         if group == previous:
             return

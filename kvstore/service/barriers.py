@@ -1,8 +1,8 @@
-"""``Barrier``: a wait until this node has applied what a client may have seen elsewhere.
+"""``Barrier``: a wait until this node has applied the writes that a client may have seen elsewhere.
 
-A command says once which barrier it needs: ``Client.pass_barrier``. On the client's thread that
+A command that needs a barrier calls ``Client.pass_barrier``. On the client's thread, that call
 blocks. On the event loop it raises BarrierNeededError, and ``ClientReader`` runs the command again
-behind the barrier.
+once the barrier has been passed.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from kvstore.protocol.would_block import WouldBlockError
 from raft.core.errors import RaftError
 from raft.util.clock import Clock
 
-OnPassed = Callable[[RaftError | None], None]  # it gets the reason why the barrier has failed
+# The callback at the end of a barrier. It gets None, or the error if the barrier has failed.
+OnPassed = Callable[[RaftError | None], None]
 
 
 class Barrier(NamedTuple):
-    """One kind of barrier. Commands that arrive before it starts can share it."""
+    """One kind of barrier. All commands that ask for it before it starts can share one wait."""
 
-    start: Callable[[OnPassed], None]  # any thread; it does not block
-    timeout_s: float = math.inf  # after that, the command runs anyway
+    start: Callable[[OnPassed], None]  # Any thread may call it, and it does not block.
+    timeout_s: float = math.inf  # After this time, the command runs anyway.
 
     def wait(self, clock: Clock) -> None:
         """Start the barrier, and block until it is passed. Raises a RaftError."""
@@ -40,11 +41,13 @@ class Barrier(NamedTuple):
         else:
             clock.wait_until(clock.now_s() + self.timeout_s, done.wait)
         if errors:
-            raise errors.pop()  # no variable may keep it: its traceback has this frame
+            # Remove the error from the list. Its traceback refers to this frame, which would form a
+            # reference cycle.
+            raise errors.pop()
 
 
 class BarrierNeededError(WouldBlockError):
-    """A command can run on the event loop once its barrier is passed."""
+    """Raised on the event loop by a command that must wait for ``barrier`` and then run again."""
 
     def __init__(self, barrier: Barrier) -> None:
         self.barrier = barrier

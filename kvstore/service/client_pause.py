@@ -1,7 +1,8 @@
-"""CLIENT PAUSE, and the write pause of a migration: which clients of this node must wait.
+"""Holds this node's clients during CLIENT PAUSE, and during the write pause of a migration.
 
-Both are replicated state (``kvstore/state/pause.py``, ``kvstore/state/migration.py``). A node may
-admit a write before it has heard of a pause. The store then refuses that write, and it waits here.
+Both pauses are replicated state (``kvstore/state/pause.py``, ``kvstore/state/migration.py``). A
+node may admit a write before it has heard of a pause. The store then refuses that write, and the
+client waits here before it tries again.
 
 Only client requests wait. Elections, replication and peer requests continue.
 """
@@ -23,15 +24,21 @@ class ClientPause:
         """``now_ms`` returns the cluster time."""
         self._machine = machine
         self._now_ms = now_ms
-        # Read without the lock, so requests pay almost nothing when there is no pause.
+        # Whether any pause may be in effect. Requests read it without the lock, so they pay almost
+        # nothing when there is no pause.
         self.is_active = False
-        self._unreplicated = Pause()  # below PAUSE_LEVEL, where a message announces it
-        self._changed = threading.Condition()  # notified when a pause may have ended
+        # A pause that was announced by a message. Clusters below PAUSE_LEVEL can't put one in the
+        # log.
+        self._unreplicated = Pause()
+        self._changed = threading.Condition()  # It is notified when a pause may have ended.
         machine.local.system_key_hooks.add(self.wake, PAUSE_KEY, MIGRATION_KEY)
         self.wake()
 
     def set_unreplicated(self, duration_ms: int | None, *, only_writes: bool) -> None:
-        """Pause this node's clients alone, until it restarts at most. None ends that."""
+        """Pause only this node's clients, without a log entry. A duration of None ends that pause.
+
+        A restart of the node ends it too.
+        """
         with self._changed:
             self._unreplicated = (
                 Pause()
@@ -60,9 +67,11 @@ class ClientPause:
     def wait_if_paused(
         self, *, writes: bool, wait_s: float, gives_up: Callable[[], bool] = lambda: False
     ) -> bool:
-        """Return whether the pause applies to a request. If so, wait up to ``wait_s`` first.
+        """Return whether a pause holds a write, or a read. If it does, first wait for up to
+        ``wait_s``.
 
-        It does not wait if ``gives_up``. Whoever makes that true calls ``wake`` afterwards.
+        There is no wait if ``gives_up()`` is true. Code that makes it true must call ``wake``
+        afterwards.
         """
         with self._changed:
             self.is_active = self._left_ms(writes=True) > 0
@@ -73,7 +82,7 @@ class ClientPause:
 
     @property
     def current(self) -> Pause | None:
-        """The strictest of the pauses that hold clients now; None if none does."""
+        """The strictest pause that is in effect now, or None if there is none."""
         now_ms = self._now_ms()
         active = (each for each in self._pauses() if each.ends_ms > now_ms)
         return max(active, key=lambda each: (not each.only_writes, each.ends_ms), default=None)

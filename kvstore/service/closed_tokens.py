@@ -1,7 +1,8 @@
-"""``ClosedTokens``: which connections of proxies this node has closed on purpose.
+"""``ClosedTokens``: remembers which connections of proxies this node has closed on purpose.
 
-A closed socket looks the same after CLIENT KILL as after a failure. So the proxy asks with ONCE
-PROBE before it continues its client's connection elsewhere.
+To a proxy, a socket that CLIENT KILL has closed looks the same as one that a failure has closed. So
+the proxy gives each connection a token, and asks about that token with ONCE PROBE before it moves
+the connection to another node.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ import threading
 from collections import OrderedDict
 from typing import Final
 
-TOKENS_MAX: Final = 20_000  # twice the default of --max-clients, which one CLIENT KILL may close
+# One CLIENT KILL may close all clients, so this is twice the default of --max-clients.
+TOKENS_MAX: Final = 20_000
 
 
 class ClosedTokens:
-    """The tokens of the latest such connections. Any thread."""
+    """The tokens of the last TOKENS_MAX proxy connections that were closed on purpose. Any thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,8 +1,12 @@
-"""The kinds of clients that wait for other clients' writes, so that their node must hear of each commit.
+"""Asks the primary for prompt news of commits while this node's clients wait for others' writes.
 
-A secondary where nobody waits hears of commits late (``raft/core/replication_policy.py``). A read or
-a write needs nothing here: the primary knows what it waits for. Nor do ``PUBLISH`` and ``MONITOR``,
-which do not go through the log. ``ScriptForwarder.forward`` subscribes for its scripts.
+To save messages, the primary normally tells a secondary of commits late
+(``raft/core/replication_policy.py``). That would delay blocked clients, keyspace notifications,
+invalidations, FOLLOW and Redis replicas.
+
+A read or a write needs nothing here, because the primary knows which commit it waits for. PUBLISH
+and MONITOR do not go through the log. ``ScriptForwarder.forward`` asks by itself for forwarded
+scripts.
 """
 
 from __future__ import annotations
@@ -15,7 +19,9 @@ from raft.node import RaftNode
 
 
 class CommitWaiters:
-    """Keeps this node subscribed to commits while any of its clients waits for them."""
+    """Keeps this node subscribed to commits while any of its clients waits for other clients'
+    writes.
+    """
 
     def __init__(
         self, node: RaftNode, blocked: Sized, feeds: Feeds, replicas: ReplicaServer
@@ -26,7 +32,10 @@ class CommitWaiters:
         self._replicas = replicas
 
     def renew(self) -> None:
-        """Subscribe if anybody waits. Any thread calls it when a wait begins, and the cron does."""
+        """Renew the subscription to commits if any client is waiting.
+
+        Any thread calls this when a wait begins, and the cron calls it regularly.
+        """
         feeds = self._feeds
         if (
             self._blocked

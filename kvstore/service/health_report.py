@@ -1,6 +1,7 @@
-"""A node's view of the cluster's health, which STATUS, TOP, the metrics and the status page display.
+"""A node's view of the cluster's health, which STATUS, TOP, the metrics and the status page
+display.
 
-The node checks itself anew for each request. The other nodes' reports are a second old at most.
+The node checks itself again for each request. The other nodes' reports are at most a second old.
 """
 
 from __future__ import annotations
@@ -26,16 +27,17 @@ from kvstore.service.service import Service
 from kvstore.state.memory_budget import data_bytes_max
 from raft.status import NodeStatus
 
-# A node counts as full for so long afterwards. Or one that hovers at its limit would never seem so.
+# A node still counts as full for this long after it was full. Otherwise a node that hovers around
+# its limit would rarely be reported.
 FULL_FOR_S: Final = 2.0
 
 
 class HealthReport(NamedTuple):
-    """One node's findings, and those that it has received."""
+    """The problems that this node has found in itself, and the reports that other nodes have sent."""
 
     status: NodeStatus
     own: Sequence[Problem]
-    peers: dict[str, PeerReport]  # by name
+    peers: dict[str, PeerReport]  # The keys are the nodes' names.
 
     @property
     def _primary_report(self) -> PeerReport | None:
@@ -43,18 +45,21 @@ class HealthReport(NamedTuple):
 
     @property
     def from_primary(self) -> list[Problem]:
-        """What the primary knows about this node."""
+        """The problems that the primary reports about this node."""
         problems = self._primary_report.problems if self._primary_report else ()
         return [each for each in problems if each.nodes == (self.status.identity.node_id,)]
 
     @property
     def trouble(self) -> str:
-        """This node's problems in words; "" if it has none."""
+        """A description of this node's problems, or an empty string if it has none."""
         return trouble_text((*self.own, *self.from_primary))
 
     @property
     def failures_tolerated(self) -> int:
-        """How many more voters may fail. Only the primary knows which ones keep up."""
+        """How many more voters may fail before the cluster loses its majority.
+
+        The primary's report counts too, because only the primary knows which voters keep up.
+        """
         views = self.status, self._primary_report or self.status
         return min(each.failures_tolerated for each in views)
 
@@ -63,7 +68,8 @@ class HealthReport(NamedTuple):
         """All problems of the cluster, the worst first."""
         reports = [(self.status.identity.node_id, self.own)]
         for name, report in self.peers.items():
-            # That another follower misses a member may be the fault of that follower.
+            # Believe only the primary that a member is down. A follower that can't reach a member
+            # may be at fault itself.
             ignored = () if report is self._primary_report else (Code.NODE_DOWN, Code.LEARNER_AWAY)
             found = [each for each in report.problems if each.code not in ignored]
             reports.append((name, [*map(beside_a_majority, found)] if self._serves else found))
@@ -71,14 +77,14 @@ class HealthReport(NamedTuple):
 
     @property
     def headline(self) -> str:
-        """The verdict and the worst problem, in one line."""
+        """One line with the cluster's overall state and its worst problem."""
         status, problems = self.status, self.problems
         down = {name for each in problems if each.code == Code.NODE_DOWN for name in each.nodes}
         down |= {m.member.node_id for m in status.members if m.link not in ("", "up")} - {
             name for each in problems if each.code == Code.LINK_CUT for name in each.nodes
         }
         well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
-        # Raft gives up on a silent member some seconds later.
+        # Raft's own count lags, because it takes some seconds to give up on a silent member.
         tolerated = min(self.failures_tolerated, max(0, well - status.voters // 2 - 1))
         tolerance = tolerance_text(well, status.voters, tolerated)
         state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
@@ -86,26 +92,30 @@ class HealthReport(NamedTuple):
 
     @property
     def _serves(self) -> bool:
-        """Whether this node serves. It may still hear a primary that has lost its majority."""
+        """Whether this node can serve clients.
+
+        It can't if its primary reports a lost majority, even though it still hears from that
+        primary.
+        """
         of_primary = self._primary_report.problems if self._primary_report else ()
         is_lost = any(each.code == Code.NO_MAJORITY for each in of_primary)
         return self.status.is_serving and self.status.leader is not None and not is_lost
 
 
 def health_report(service: Service, status: NodeStatus) -> HealthReport:
-    """Check this node now. Any thread, without a lock."""
+    """Check this node now, and return its report. Any thread may call this, without a lock."""
     own = service.health.dated(node_problems(_facts(service, status)))
     return HealthReport(status, own, service.health.peer_reports)
 
 
 def check_health(service: Service, status: NodeStatus) -> None:
-    """Check this node for the log and the other nodes. One thread calls it each second."""
+    """Check this node, log new problems, and tell the other nodes. The cron calls this each second."""
     if not is_backup_node(status):
         service.health.backup_duty_since_s = None
     elif service.health.backup_duty_since_s is None:
         service.health.backup_duty_since_s = service.clock.now_s()
     report = health_report(service, status)
-    if not service.node.internal.is_stopping:  # it has closed its links
+    if not service.node.internal.is_stopping:  # A stopping node has closed its links.
         service.health.update(report.status, report.own, report.from_primary)
 
 
@@ -122,7 +132,7 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
         heartbeat_s=settings.heartbeat_interval_s,
         data_bytes=service.memory.unevictable_bytes,
         data_bytes_max=data_bytes_max(settings.memory_bytes_max),
-        # A cache is at its limit most of the time.
+        # A node that can evict keys is a cache. It is normally at its limit, so that is no problem.
         was_memory_full=service.clock.now_s() < service.statistics.memory_full_s + FULL_FOR_S
         and not has_candidates(settings.memory_policy, service.store.databases),
         clients=_client_load(service),
@@ -135,9 +145,10 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
 
 
 def _backup_age(service: Service) -> BackupAge | None:
-    """Without a shared directory, only the node that makes the backups knows the newest.
+    """Return the age of the newest backup, or None unless this node is the one that makes backups.
 
-    Thread ``backups`` is not asked which node that is, because it may hang.
+    Without a shared directory, no other node knows that age. Whether this node has the duty is
+    taken from the health check and not from the thread ``backups``, because that thread may hang.
     """
     state, since_s = service.backup_state, service.health.backup_duty_since_s
     if state is None or since_s is None:

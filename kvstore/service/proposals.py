@@ -1,4 +1,4 @@
-"""Builds and proposes this node's log entries: client writes, system keys and cron work."""
+"""Builds and proposes this node's log entries: clients' writes, system keys, expiry and eviction."""
 
 from __future__ import annotations
 
@@ -44,19 +44,24 @@ from raft.node import RaftNode
 from raft.requests.pending import PendingRequest, wait_for
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
-_REWRITTEN: Final = frozenset(("SESSION", *RESTORE_COMMANDS))  # on their way to the log
-SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold no more exactly
-# Client libraries send AUTH and CONFIG GET on every connect, which must not wait for a dead
-# primary.
+# ``as_logged`` may change these commands.
+_REWRITTEN: Final = frozenset(("SESSION", *RESTORE_COMMANDS))
+# The largest integer that JavaScript, and many other readers of JSON, can hold exactly.
+SESSION_ID_MAX: Final = 2**53 - 1
+# The longest wait of ``try_catch_up``. It is short because client libraries send AUTH and CONFIG
+# GET on every connect, and those must not wait for a dead primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
-# Enough to keep up with the fastest writers, in one batch for each run of the cron.
+# The most expired keys that one batch deletes. One such batch for each run of the cron keeps up
+# with the fastest writers.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
-# Of a backlog, for each run of the cron. A node with busy clients takes the share of background work.
+# The most keys from a backlog of expired keys that one batch deletes. While clients keep the node
+# busy, this is scaled down to the share of time that background work gets.
 EXPIRY_BACKLOG_KEYS_MAX: Final = 800
-# How often a change of a system key may lose to another. Each of so many clients at once succeeds.
+# How often a change of a system key is tried if concurrent changes keep winning. Up to this many
+# clients can change the key at once, and all succeed.
 CONFLICTS_MAX: Final = 1000
-# Set while a client's thread runs a handler. It raises KVError if the command would no longer be
-# admitted: a node that lags may have admitted it under old permissions.
+# While a client's thread runs a command's handler, this holds a function that raises KVError if the
+# command would no longer be admitted. A lagging node may have admitted it under old permissions.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
 
 # A write is "in doubt" from the end of its term until a later term has committed an entry.
@@ -64,21 +69,24 @@ WriteOutcome = Literal["replicating", "committed", "in doubt", "lost"]
 
 
 class CommittedTerms:
-    """How far each term in which this node has answered writes before their commit was committed.
+    """The last committed index of each term in which this node acknowledged writes early.
 
-    It outlasts the log, which forgets the terms of compacted entries. Any thread.
+    With asynchronous replication, a write can be lost after its OK. WAIT uses this class to find
+    out. The log can't tell, because it forgets the terms of compacted entries. Any thread.
     """
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
-        self._lock = threading.Lock()  # held during a refresh, so that no index is lowered
-        self._last_index: dict[int, int] = {}  # by term
+        self._lock = threading.Lock()  # It is held during a refresh, so that no index is lowered.
+        self._last_index: dict[int, int] = {}  # The keys are terms.
 
     def add(self, term: int) -> None:
         self._last_index.setdefault(term, 0)
 
     def refresh(self) -> None:
-        """Note what has been committed meanwhile. Call it more often than the log is compacted."""
+        """Update the last committed index of each term. Call it more often than the log is
+        compacted.
+        """
         if self._last_index:
             self._refresh()
 
@@ -89,7 +97,7 @@ class CommittedTerms:
             return progress
 
     def outcome(self, term: int, index: int) -> WriteOutcome:
-        """What became of the entry that this node appended at that index, in that term."""
+        """Return the fate of the entry that this node appended at ``index`` in ``term``."""
         current_term, committed_term, _ = self._refresh()
         if index <= self._last_index.get(term, 0):
             return "committed"
@@ -111,9 +119,10 @@ class Proposer:
         forward_to_leader: Callable[[], bool],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``forward_to_leader`` reports whether clients may write through a secondary.
+        """``forward_to_leader`` returns whether clients may write through a secondary.
 
-        ``defer_if_closed`` is the ``WriteGate``'s.
+        ``defer_if_closed`` is the method of ``WriteGate``, which holds writes back while scripts
+        run.
         """
         self._defer_if_closed = defer_if_closed
         self._node = node
@@ -122,16 +131,21 @@ class Proposer:
         self._pause = pause
         self._statistics = statistics
         node.internal.pause_cron_if(self._may_pause_cron)
-        # The term and the store's count of TTLs, when the last batch of cron work was built.
+        # The term, and the number of TTLs that had been set, when the last batch of expiry was
+        # built.
         self._ttls_seen = (-1, 0)
-        self._confirmed = (-1, 0.0)  # the term of the last ``try_catch_up``, and when it began
+        # The term and the start time of the last ``try_catch_up`` that succeeded.
+        self._confirmed = (-1, 0.0)
         self._forward_to_leader = forward_to_leader
-        self.barrier = Barrier(self._catch_up_later)  # see ``catch_up``
+        # The barriers behind ``catch_up`` and ``try_catch_up``.
+        self.barrier = Barrier(self._catch_up_later)
         self.brief_barrier = Barrier(self._try_catch_up_later, CATCH_UP_TIMEOUT_S)
 
     @staticmethod
     def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
-        """Pair admitted commands with their envelopes, as a log entry holds them."""
+        """Pair each admitted command with its envelope, which holds its database and any session
+        tag.
+        """
         envelope = IN_DATABASE[database]
         writes: list[Write] = []
         for argv in commands:
@@ -154,14 +168,18 @@ class Proposer:
         forward_to_leader: bool | None = None,
         only_in_term: int = 0,
     ) -> None:
-        """Propose ``sets``, ``tagged_sets`` and ``writes``. See ``RaftNode.propose_later``, also for errors.
+        """Propose ``sets``, ``tagged_sets`` and ``writes``, in this order, without blocking.
 
-        ``forward_to_leader`` defaults to whether secondaries serve clients. ``acl_revision`` is the
-        one under which clients' writes were admitted. If it turns out to be stale, or clients are
-        paused, the result is OutdatedError, or StaleAdmissionError for each write. If they are all
-        of one ``user``, changes of other users do not make it stale, from ENTRY_USER_LEVEL on.
+        See ``RaftNode.propose_later`` for the callback and the errors. ``forward_to_leader``
+        defaults to whether secondaries serve clients.
 
-        At --max-memory, evictions are appended and produce extra results. Takes the store lock.
+        ``acl_revision`` is the revision of the ACL under which clients' writes were admitted. If
+        the ACL has changed since, or clients are paused, the result is OutdatedError, or
+        StaleAdmissionError for each write. If all writes are from one ``user``, changes to other
+        users do not count (from ENTRY_USER_LEVEL on).
+
+        At --max-memory, this takes the store lock and appends evictions, which produce extra
+        results.
         """
         forward_to_leader = (
             self._forward_to_leader() if forward_to_leader is None else forward_to_leader
@@ -188,14 +206,17 @@ class Proposer:
     ) -> PendingRequest:
         """Propose this node's own writes, and wait until they are applied. Raises a RaftError.
 
-        Like clients' writes they wait at the write gate, or a running script could conflict for ever.
+        Like clients' writes, they wait while a script runs. Otherwise they could conflict with that
+        script, and make it start again, for ever.
         """
 
         def begin(on_done: Callable[[PendingRequest], None]) -> None:
             def submit() -> None:
                 try:
                     self.propose_later(writes, on_done, forward_to_leader=forward_to_leader)
-                except RaftError as error:  # this may be the gate's thread
+                # This may run later on the thread that ends the scripts, so pass the error to the
+                # callback.
+                except RaftError as error:
                     refused = PendingRequest(0, 0.0, on_done)
                     refused.error = without_traceback(error)
                     refused.finish()
@@ -206,12 +227,16 @@ class Proposer:
         return wait_for(begin)
 
     def _admitted_index(self, acl_revision: int) -> int:
-        """Return the log index that stands for an ACL revision below ACL_REVISION_LEVEL.
+        """Return a log index up to which the ACL was still at ``acl_revision``.
 
-        The primary compares it, instead of each store. Raises OutdatedError.
+        Below ACL_REVISION_LEVEL, entries can't carry the revision. The primary then uses this index
+        to reject writes that were admitted before a change. Raises OutdatedError if the ACL has
+        already changed.
         """
         store = self._machine.store
-        index = store.applied_index  # first: no user has changed up to it, if none has by now
+        # Read the index first. If the ACL is unchanged afterwards, it was unchanged at that index
+        # too.
+        index = store.applied_index
         if acl_revision < store.acl_revision:
             raise OutdatedError("users have changed; try again")
         return index
@@ -234,7 +259,8 @@ class Proposer:
     ) -> list[bytes]:
         store = self._machine.store
         level = store.cluster_level.level
-        if level == 1:  # a session's id is its log position
+        # At level 1, a session's id is its log position, so remove the id from SESSION OPEN.
+        if level == 1:
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         if level < ENTRY_USER_LEVEL:
             user = b""
@@ -322,7 +348,8 @@ class Proposer:
         """
         self.catch_up(forward_to_leader)
         if recheck := RECHECK_ADMISSION.get():
-            RECHECK_ADMISSION.set(None)  # the command's own changes must not stop it half way
+            # Check only once. Otherwise a command that changes the ACL could stop itself halfway.
+            RECHECK_ADMISSION.set(None)
             recheck()
 
     def _catch_up_later(self, on_passed: OnPassed, forward_to_leader: bool | None = None) -> None:
@@ -332,7 +359,8 @@ class Proposer:
         def on_applied(error: RaftError | None) -> None:
             if error is None or not forward_to_leader:
                 on_passed(error)
-            else:  # this node does not lead, or no longer
+            # This node is not the leader, so get the read index from the leader.
+            else:
                 _start(partial(self._node.read_later, forward_to_leader=True), on_passed)
 
         _start(self._node.call_when_applied, on_applied)
@@ -357,9 +385,10 @@ class Proposer:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether ``try_catch_up`` would add nothing: this is the primary, as a majority has just confirmed.
+        """Whether this node is the primary and a majority has just confirmed that.
 
-        No other node is elected within CATCH_UP_TIMEOUT_S of that, unless this one hands over.
+        ``try_catch_up`` is then unnecessary, because no other node can be elected within
+        CATCH_UP_TIMEOUT_S of the confirmation, unless this one hands over.
         """
         node, (term, confirmed_s) = self._node, self._confirmed
         is_recent = term == node.term and node.clock.now_s() < confirmed_s + CATCH_UP_TIMEOUT_S
@@ -367,11 +396,12 @@ class Proposer:
         return is_recent and is_applied and node.is_leader
 
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
-        """Yield the due cron entries in batches. Take the next batch once the previous one is applied.
+        """Yield batches of the periodic log entries that are due, such as expiry and eviction.
 
-        Work that becomes due meanwhile waits for the next call, which keeps entries few. So does
-        the rest of a backlog if clients are active.
-        ``due_master`` returns the master to advertise.
+        The caller takes the next batch once the previous one is applied. Keys that expire meanwhile
+        wait for the next call, which keeps the number of entries low. If clients are active, the
+        rest of a backlog waits too. ``due_master`` returns the node to advertise as the master, if
+        that has to change.
         """
         began_ms = self._node.cluster_clock.now_ms()
         has_more = True
@@ -394,33 +424,37 @@ class Proposer:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
 
     def _may_pause_cron(self, pause_s: float) -> bool:
-        """Whether no key has to expire or be evicted within this time, unless there is a write."""
+        """Whether the cron may sleep for ``pause_s``, because no key is due to expire or be
+        evicted.
+        """
         until_ms = self._node.cluster_clock.now_ms() + round(1000 * pause_s)
         with self._machine.lock:
             return not (self._machine.store.has_expired_keys(until_ms) or self._memory.may_evict)
 
     @property
     def _client_activity(self) -> tuple[int, int]:
-        """Changes with each command at this node, and with each write at another."""
+        """A value that changes with each command at this node, and each write that another
+        forwards.
+        """
         return self._statistics.commands_count, self._node.internal.forwarded_bytes
 
     def _take_purge_allowance(self) -> int:
-        """How many expired keys the next batch may delete. The caller holds the store lock.
+        """Return how many expired keys the next batch may delete. The caller holds the store lock.
 
-        A backlog gets the share of background work. Each TTL that was set since the last batch
-        adds two, so that writers can't outrun expiry.
+        The allowance for a backlog shrinks while clients are busy. Each TTL that was set since the
+        last batch adds two keys to it, so that writers can't outrun expiry.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
         if self._pause.pauses_writes:
-            return 0  # as in Redis, nothing expires while CLIENT PAUSE holds writes
+            return 0  # As in Redis, nothing expires while CLIENT PAUSE holds writes.
         new_count = count - last_count if term == last_term else 0
         backlog_count = round(self._machine.background.share * EXPIRY_BACKLOG_KEYS_MAX)
         return min(backlog_count + 2 * new_count, PURGE_BATCH_KEYS_MAX)
 
 
 def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: OnPassed) -> None:
-    """Start one of Raft's asynchronous requests. ``on_done`` also gets the error of a refusal."""
+    """Start an asynchronous Raft request. ``on_done`` gets its error even if it is refused at once."""
     try:
         begin(lambda pending: on_done(pending.error))
     except RaftError as error:
@@ -428,7 +462,11 @@ def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: O
 
 
 def as_logged(argv: Argv) -> Argv:
-    """An admitted command as it enters the log, which differs for RESTORE and SESSION OPEN."""
+    """Return an admitted command in the form in which it enters the log.
+
+    SESSION OPEN gets a new session id, and RESTORE loses the timestamp that KeyDB adds. Other
+    commands are unchanged.
+    """
     name = lookup(argv).name
     if name != "SESSION":
         return without_keydb_stamp(argv) if name in RESTORE_COMMANDS else argv

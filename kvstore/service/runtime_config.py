@@ -1,4 +1,7 @@
-"""What a node knows of CONFIG SET. The values in effect are in ``kvstore/settings/config.py``."""
+"""A node's record of CONFIG SET: the values that were set, and the commands still in progress.
+
+The settings that are in effect are in ``kvstore/settings/config.py``.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,12 @@ from kvstore.protocol.arguments import printable
 from kvstore.settings.noop_redis_settings import SETTABLE
 from raft.util.clock import Clock
 
-CONFIG_SET_WAIT_S_MAX: Final = 5.0  # in case the primary has just died
+# INFO waits at most this long for a CONFIG SET, which may hang if the primary has just died.
+CONFIG_SET_WAIT_S_MAX: Final = 5.0
 
 
 class PendingConfigSet:
-    """A CONFIG SET that other clients' INFO waits for, until its ``with`` block ends."""
+    """A CONFIG SET in progress. Other clients' INFO waits for it until its ``with`` block ends."""
 
     def __init__(self, pending: set[PendingConfigSet], clock: Clock) -> None:
         self._clock = clock
@@ -32,7 +36,7 @@ class PendingConfigSet:
         self.answered.set()
 
     def wait(self) -> None:
-        """Wait until it is answered, or is CONFIG_SET_WAIT_S_MAX old."""
+        """Wait until the CONFIG SET has been answered, or is CONFIG_SET_WAIT_S_MAX old."""
         self._clock.wait_until(self._until_s, self.answered.wait)
 
 
@@ -40,7 +44,8 @@ class PendingConfigSet:
 class RuntimeConfig:
     """A running node's CONFIG SET values."""
 
-    ignored: dict[str, str] = field(default_factory=dict)  # Redis settings without effect here
+    # The Redis settings that are accepted, but have no effect in this store.
+    ignored: dict[str, str] = field(default_factory=dict)
     # Held while values are applied, by a client thread or the thread that applies entries.
     lock: threading.Lock = field(default_factory=threading.Lock)
     # This node's startup values, and the cluster-wide values that override them.
@@ -58,11 +63,12 @@ class RuntimeConfig:
         }
 
     def wait_for_config_sets(self) -> None:
-        """Wait until the CONFIG SETs that are executing now are answered.
+        """Wait until the CONFIG SETs that are executing now have been answered.
 
-        Redis answers in this order, and ioBroker needs it: it sends CONFIG SET, connects a second
-        time, and listens for "ready" only after the first answer. If INFO, which ioredis sends to
-        each new connection, were faster than the log, ioBroker would wait for ever.
+        Redis answers a CONFIG SET before any later command of another client, and the application
+        ioBroker relies on that. It sends CONFIG SET, opens a second connection, and listens for
+        that connection's "ready" event only after the CONFIG SET is answered. Its library, ioredis,
+        emits "ready" after an INFO. If that INFO were answered first, ioBroker would wait for ever.
         """
         for each in self.pending_config_sets.copy():
             each.wait()
