@@ -11,31 +11,35 @@ from typing import Final
 from raft.node import RaftNode
 from raft.status import NodeStatus
 
-CPU_READINGS: Final = 6  # one each second
+# How many readings of the processor time are kept. There is one each second.
+CPU_READINGS: Final = 6
 SYNC_READINGS: Final = 9
-SYNC_READINGS_MIN: Final = 3  # so that one stall is no slow disk
+# A median needs this many syncs, so that one stall is not reported as a slow disk.
+SYNC_READINGS_MIN: Final = 3
 
 
 class Probes:
-    """Keeps the newest readings, so that they outlast the requests that produced them."""
+    """Keeps the newest readings, so that they can be reported after the activity has ended."""
 
     def __init__(self, node: RaftNode, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._node = node
         self._cpu_clock = cpu_clock
-        # Each reading begins with its time.
+        # Each reading is a pair of the time when it was taken and the value.
         self._syncs_s: deque[tuple[float, float]] = deque(maxlen=SYNC_READINGS)
         self._cpu_s = deque([(node.clock.now_s(), cpu_clock())], CPU_READINGS)
-        self._round_trips_ms: dict[str, tuple[float, int]] = {}  # by node name
-        self.primary_round_trip_s = 0.0  # 0 on the primary, and while it is not known
+        self._round_trips_ms: dict[str, tuple[float, int]] = {}  # The keys are node names.
+        self.primary_round_trip_s = 0.0  # It is 0 on the primary, and while it is unknown.
 
     def read_sync(self) -> None:
-        """Note how long the log's last sync took, if that is a new one."""
+        """Record how long the log's last sync took, unless that sync has been recorded already."""
         now_s, sync_s = self._node.clock.now_s(), self._node.internal.sync_s
         if sync_s and (not self._syncs_s or sync_s != self._syncs_s[-1][1]):
             self._syncs_s.append((now_s, sync_s))
 
     def read_links_and_cpu(self, status: NodeStatus) -> None:
-        """Note the round trips and the processor time. Called each second."""
+        """Record the round-trip time to each member, and this process's CPU time. Called each
+        second.
+        """
         now_s = self._node.clock.now_s()
         self._cpu_s.append((now_s, self._cpu_clock()))
         readings, primary_ms = {}, 0
@@ -44,31 +48,40 @@ class Probes:
             if each.round_trip_ms is not None and each.link == "up":
                 readings[name] = now_s, each.round_trip_ms
                 primary_ms = each.round_trip_ms if each.is_leader else primary_ms
-            elif name in self._round_trips_ms:  # an idle cluster sends no pings
+            # Keep the old reading, because an idle cluster sends no pings.
+            elif name in self._round_trips_ms:
                 readings[name] = self._round_trips_ms[name]
         self._round_trips_ms, self.primary_round_trip_s = readings, primary_ms / 1000
 
     # ---- Any thread ----
 
     def sync_s(self, since_s: float) -> float | None:
-        """The median of the newest syncs of the log; None if there were too few since then."""
+        """Return the median time of the log's syncs since ``since_s``, or None if there were too
+        few.
+        """
         recent = [took_s for at_s, took_s in list(self._syncs_s) if at_s >= since_s]
         return statistics.median_low(recent) if len(recent) >= SYNC_READINGS_MIN else None
 
     @property
     def least_sync_s(self) -> float:
-        """The fastest of the newest syncs: the disk's own latency, without the waits of a busy process."""
+        """The time of the fastest recent sync.
+
+        It is the best estimate of the disk's own latency, because a busy process adds waits to the
+        others.
+        """
         return min((took_s for _, took_s in list(self._syncs_s)), default=0.0)
 
     def round_trips_ms(self, since_s: float) -> dict[str, int]:
-        """The median round trip to each voter, if it was measured since then."""
+        """Return the median round-trip time to each voter that was measured since ``since_s``."""
         return {name: ms for name, (at_s, ms) in self._round_trips_ms.items() if at_s >= since_s}
 
     @property
     def cpu_share(self) -> float | None:
-        """The share of one core that this process has used in the last seconds."""
+        """The share of one core that this process has used in the last seconds; None just after its
+        start.
+        """
         readings = list(self._cpu_s)
-        if len(readings) < CPU_READINGS:  # a process is busy while it starts
+        if len(readings) < CPU_READINGS:  # Every process is busy while it starts.
             return None
         (began_s, began_cpu_s), (ended_s, ended_cpu_s) = readings[0], readings[-1]
         return (ended_cpu_s - began_cpu_s) / (ended_s - began_s)

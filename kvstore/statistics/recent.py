@@ -1,8 +1,8 @@
-"""What a node's clients have done in the last minute: commands, keys, and the phases of writes.
+"""The last minute of a node's activity, for TOP: commands, keys, and where writes spent their time.
 
-Rule 1: nothing is switched on for a viewer, so a slowdown can be explained after it is over.
-Rule 2: a request costs a subtraction. Commands are counted anyway, and their totals are copied at
-the start of each interval. Clients, keys and write phases come from samples.
+Rule 1: recording is always on, so a slowdown can be explained after it is over.
+Rule 2: recording adds only one subtraction to most requests. Commands are counted anyway, and their
+totals are copied at the start of each interval. Clients, keys and write phases come from samples.
 Rule 3: nothing is locked. An occasional lost count is harmless.
 """
 
@@ -20,23 +20,26 @@ from raft.apply.write_latency import WritePhases
 from raft.node import RaftNode
 
 INTERVAL_S: Final = 10.0
-INTERVALS: Final = 6  # complete ones that are kept
+INTERVALS: Final = 6  # The number of complete intervals that are kept.
 WINDOW_S: Final = INTERVALS * INTERVAL_S
-# Slower writes are all traced: a few of them can outweigh all others.
+# Every write that takes at least this long is traced, not just a sample, because a few slow writes
+# can outweigh all others.
 TRACE_ALL_S: Final = 0.02
-# See ``Sampler``. A mean needs fewer samples than a ranking.
+# The ``density`` of the two samplers. Writes need fewer samples, because they only give mean times,
+# while requests give a ranking of clients and keys.
 REQUEST_DENSITY: Final = 100
 WRITE_DENSITY: Final = 10
-SAMPLED_KEYS_MAX: Final = 8  # of one request
-# What ``kv-cluster`` polls, and which would otherwise lead the reports of an idle cluster.
+SAMPLED_KEYS_MAX: Final = 8  # The most keys that are recorded for one sampled request.
+# ``kv-cluster`` polls these commands. They are not sampled, or they would top the reports of an
+# idle cluster.
 TOOL_COMMANDS: Final = frozenset(("STATUS", "CLUSTER", "TOP", "MEMORY|SCAN", "MEMORY|OVERVIEW"))
 
 
 class Sampler:
-    """Samples a stream of events at random gaps, which grow in proportion to their number.
+    """Samples a stream of events at random gaps, which grow with the number of events so far.
 
-    So the first events are all seen, and ten times as many cost only 2.3 * ``density`` more
-    samples. A sample's *weight* is its gap: the number of events that it stands for.
+    So the first events are all sampled, and ten times as many events cost only 2.3 * ``density``
+    more samples. A sample's *weight* is its gap: the number of events that it stands for.
 
     The caller subtracts its events from ``left``, and calls ``take_weights`` if that is below 1.
     """
@@ -47,7 +50,7 @@ class Sampler:
         self._density = density
         self._seen = 0
         self._gap = 1
-        self.left = 1  # events until the next sample
+        self.left = 1  # The number of events until the next sample.
 
     def take_weights(self) -> list[int]:
         """Return the weight of each sample that is due."""
@@ -62,26 +65,26 @@ class Sampler:
 
 
 class RequestSample(NamedTuple):
-    """One request, which stands for ``weight`` of them."""
+    """One sampled request, which stands for ``weight`` requests."""
 
     weight: int
-    address: str  # of its client
+    address: str  # The client's address.
     client_name: bytes
     user: str
     database: int
-    keys: Sequence[bytes]  # its first ones, shortened as in the slow log
+    keys: Sequence[bytes]  # The request's first keys, shortened as in the slow log.
 
 
 class LargeReply(NamedTuple):
-    """A reply that took more than one buffer."""
+    """A reply of more than REPLIES_BYTES_MAX bytes."""
 
     size_bytes: int
     at_s: float
-    args: Sequence[bytes]  # of its command, shortened as in the slow log
+    args: Sequence[bytes]  # The command's arguments, shortened as in the slow log.
 
 
 class Interval:
-    """The activity of ten seconds."""
+    """The activity that was recorded during one interval of INTERVAL_S."""
 
     def __init__(
         self,
@@ -91,17 +94,17 @@ class Interval:
         errors: Counter[str],
     ) -> None:
         self.began_s = began_s
-        # The node's totals by command at that time.
+        # The node's total calls and execution time of each command, at the start of the interval.
         self.calls_before, self.busy_before_s = dict(calls), dict(busy_s)
-        self.errors_before = errors  # by kind
+        self.errors_before = errors  # The total errors of each kind at that time.
         self.samples: list[RequestSample] = []
-        self.traced_count = 0  # the writes that ``phases_s`` stands for
-        self.phases_s = [0.0] * len(WritePhases._fields)  # their total time in each phase
+        self.traced_count = 0  # The number of writes that ``phases_s`` stands for.
+        self.phases_s = [0.0] * len(WritePhases._fields)  # Their total time in each phase.
         self.largest_reply: LargeReply | None = None
 
 
 class RecentActivity:
-    """The newest intervals. Any thread may record and read."""
+    """The activity of the last minute, as a series of intervals. Any thread may record and read."""
 
     def __init__(
         self,
@@ -110,12 +113,15 @@ class RecentActivity:
         busy_s: Mapping[str, float],
         errors: Callable[[], Counter[str]],
     ) -> None:
-        """``calls`` and ``busy_s`` are the node's growing totals by command, ``errors`` by kind."""
+        """``calls`` and ``busy_s`` are the node's running totals for each command.
+
+        ``errors`` returns its running totals for each kind of error.
+        """
         self._clock = node.clock
         self._node = node
         self._calls, self._busy_s, self._errors = calls, busy_s, errors
         self.probes = Probes(node)
-        self.rng = random.Random(0)  # for the choice of samples
+        self.rng = random.Random(0)  # It chooses the samples.
         self._interval_end = node.loop.call_at(math.inf, self._rotate)
         self.reset()
 
@@ -134,7 +140,11 @@ class RecentActivity:
         self._intervals.append(self._begin_interval())
 
     def defragment(self) -> Iterator[Originals]:
-        """Move the samples, whose keys lie among the data. Others may append meanwhile."""
+        """Reallocate the keys in the samples, which would otherwise pin memory among the store's
+        data.
+
+        Other threads may append samples meanwhile.
+        """
         self._node.internal.forget_write_phases()
         for interval in self.intervals:
             originals = interval.samples[:]
@@ -156,7 +166,8 @@ class RecentActivity:
         phases = self._node.internal.write_phases(last_index, began_s, ended_s)
         if phases is None:
             return
-        # On a secondary, a write has gone to the primary and back before its sync begins.
+        # On a secondary, a write travels to the primary and back before the local sync begins.
+        # Count that round trip as replication time, not as time in the queue.
         network_s = min(phases.queue, self.probes.primary_round_trip_s)
         phases = phases._replace(
             queue=phases.queue - network_s, majority=phases.majority + network_s
@@ -180,7 +191,9 @@ class RecentActivity:
         return list(self._intervals)
 
     def command_totals(self, since: Interval) -> tuple[Counter[str], dict[str, float]]:
-        """The calls and the execution time of each command, from the start of an interval."""
+        """Return the calls and the execution time of each command since the interval ``since``
+        began.
+        """
         calls = Counter(dict(self._calls)) - Counter(since.calls_before)
         busy_s = {
             name: total_s - before_s
@@ -190,5 +203,5 @@ class RecentActivity:
         return calls, busy_s
 
     def error_totals(self, since: Interval) -> Counter[str]:
-        """The errors of each kind, from the start of an interval."""
+        """Return the number of errors of each kind since the interval ``since`` began."""
         return self._errors() - since.errors_before

@@ -15,7 +15,9 @@ from kvstore.statistics.stats import Statistics
 
 
 class ScriptStats:
-    """Implements ``ScriptObserver`` of ``kvstore/scripts/call_observer.py``, which names the threads."""
+    """Records the calls of scripts. It implements ``ScriptObserver``
+    (``kvstore/scripts/call_observer.py``).
+    """
 
     def __init__(
         self,
@@ -29,7 +31,7 @@ class ScriptStats:
 
     @property
     def wants_argv(self) -> bool:
-        """Whether this node has a MONITOR client."""
+        """Whether the script worker must report each call's arguments, which only MONITOR needs."""
         return len(self._monitors) > 0
 
     def record_calls(self, calls: CallReport) -> None:
@@ -56,7 +58,7 @@ class ScriptStats:
     def record_latency(self, began_s: float, count: int, write_index: int) -> None:
         """Record how long a local client waited for a script request of ``count`` commands.
 
-        ``write_index`` is the log entry with its writes; 0 if it made none.
+        ``write_index`` is the log index of the scripts' writes, or 0 if they wrote nothing.
         """
         statistics, now_s = self._statistics, self._machine.clock.now_s()
         statistics.scripts.record(now_s - began_s, count)

@@ -33,10 +33,10 @@ SAMPLES_MAX: Final = 360
 class Sample(NamedTuple):
     """Throughput and latency over one interval."""
 
-    unix_s: int  # the end of the interval
+    unix_s: int  # The end of the interval.
     reads_per_s: float
     writes_per_s: float
-    read_p99_ms: float | None  # None: no reads in the interval
+    read_p99_ms: float | None  # It is None if the interval had no reads.
     write_p99_ms: float | None
 
 
@@ -45,7 +45,7 @@ class SampleHistory:
 
     def __init__(self, reads: LatencyHistogram, writes: LatencyHistogram, loop: EventLoop) -> None:
         self._loop, self._clock = loop, loop.clock
-        self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)  # the newest last
+        self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)  # The newest sample is last.
         self._timers = (reads, writes)
         self._before = tuple(list(timer.counts) for timer in self._timers)
         self._due_s = self._clock.now_s() + INTERVAL_S
@@ -58,7 +58,7 @@ class SampleHistory:
         rates, longest = [], []
         now = tuple(list(timer.counts) for timer in self._timers)
         for counts, before in zip(now, self._before, strict=True):
-            # The counts drop when the timers are reset.
+            # A count may have dropped, because CONFIG RESETSTAT resets the histograms.
             new = [max(0, count - old) for count, old in zip(counts, before, strict=True)]
             rates.append(round(sum(new) / (INTERVAL_S + late_s), 1))
             longest.append(quantile_us(new, 990) / 1000 if any(new) else None)
@@ -67,10 +67,11 @@ class SampleHistory:
 
 
 def merge_histories(histories: Sequence[Sequence[Sample]]) -> list[Sample]:
-    """The samples of a whole cluster: the sum of the nodes' rates, and their highest latency.
+    """Merge the nodes' histories into one for the cluster, with summed rates and the highest
+    latencies.
 
-    Nodes sample at different moments. So each time of the longest history gets every node's nearest
-    sample, if that overlaps it.
+    Nodes sample at different moments. So each sample of the longest history is merged with every
+    node's nearest sample, if their intervals overlap.
     """
     merged = []
     for unix_s, *_ in max(histories, key=len):
@@ -88,7 +89,10 @@ def _nearest(samples: Sequence[Sample], unix_s: int) -> Sample:
 
 
 def quantile_us(counts: Sequence[int], thousandths: int) -> int:
-    """Return a quantile of non-empty histogram counts, overestimating by up to a factor of two."""
+    """Return a quantile of a latency histogram, which must not be empty.
+
+    The buckets are powers of two, so the result may be up to twice the true value.
+    """
     wanted = sum(counts) * thousandths
     sums = itertools.accumulate(counts)
     return next(1 << power for power, total in enumerate(sums) if total * 1000 >= wanted)
@@ -96,22 +100,27 @@ def quantile_us(counts: Sequence[int], thousandths: int) -> int:
 
 log = logging.getLogger(__name__)
 
-# Scripts can invent any number of error codes. Beyond this many, new ones count as ERR.
+# Scripts can invent any number of error codes. Once this many pairs of command and code are
+# counted, new codes count as ERR.
 ERROR_COUNTS_MAX: Final = 1000
-SLOW_WRITE_S: Final = 1.0  # slower writes are logged, at most once per this interval
-RATE_WINDOW_S: Final = 1.7  # as long as the samples of a rate reach back at a busy node
-SPIKES_MAX: Final = 160  # latency spikes kept, as in Redis
+# A write that takes at least this long is logged, but only one in each period of this length.
+SLOW_WRITE_S: Final = 1.0
+# A rate is averaged over this time, which is about what the 16 samples of a busy node cover.
+RATE_WINDOW_S: Final = 1.7
+SPIKES_MAX: Final = 160  # The number of latency spikes that are kept, as in Redis.
 
 
 class LatencyTracker(LatencyHistogram):
-    """A request latency histogram with spike history, from the start of execution to the reply."""
+    """A histogram of request latencies, from the start of execution to the reply, with recent
+    spikes.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        # (Unix second, the highest latency in that second in ms)
+        # Each spike is a pair of a Unix second and the highest latency in that second, in ms.
         self.spikes: deque[tuple[int, int]] = deque(maxlen=SPIKES_MAX)
-        self.longest_spike_ms = 0  # including spikes that have left the history
-        self.spike_s = math.inf  # the spike threshold
+        self.longest_spike_ms = 0  # This includes spikes that have left the history.
+        self.spike_s = math.inf  # A request that takes at least this long is a spike.
 
     def record(self, duration_s: float, count: int = 1) -> None:
         """Record ``count`` requests that were answered together after ``duration_s``."""
@@ -135,11 +144,11 @@ class LatencyTracker(LatencyHistogram):
 
 
 class RateMeter:
-    """The recent per-second growth of a counter."""
+    """Measures how fast a counter has grown recently, per second."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._samples: deque[tuple[float, int]] = deque(maxlen=16)  # monotonic time, count
+        self._samples: deque[tuple[float, int]] = deque(maxlen=16)  # Pairs of time and count.
 
     def reset(self) -> None:
         """Drop the samples after the counter was reset."""
@@ -158,7 +167,8 @@ class RateMeter:
         if len(samples) < 2:
             return 0
         while len(samples) > 2 and samples[0][0] < samples[-1][0] - RATE_WINDOW_S:
-            samples.popleft()  # an idle node takes fewer samples
+            # An idle node samples less often, so its oldest samples may be outside the window.
+            samples.popleft()
         (first_s, first), (last_s, last) = samples[0], samples[-1]
         return max(0, round((last - first) / (last_s - first_s)))
 
@@ -168,7 +178,7 @@ class OverLimitTimer:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._since_s: float | None = None  # None: not over the limit now
+        self._since_s: float | None = None  # It is None while the limit is not exceeded.
         self._earlier_s = 0.0
 
     def reset(self) -> None:
@@ -202,30 +212,34 @@ class Statistics:
         self._node = node
         self._started_s = self._clock.now_s()
         self.connections_count = 0
-        self.refusals_count = 0  # connections refused for lack of a slot or thread
-        self.refused_s = -math.inf  # when the last one was
-        self.commands_count = 0  # executed commands
+        self.refusals_count = 0  # Connections refused for lack of a slot or thread.
+        self.refused_s = -math.inf  # When the last connection was refused.
+        self.commands_count = 0  # The number of executed commands.
         self.commands_rate = RateMeter(clock)
-        self.traffic = Traffic()  # of clients
-        self.received_rate, self.sent_rate = RateMeter(clock), RateMeter(clock)  # in bytes
-        self.command_counts = Counter[str]()  # successful calls, by name
-        self.error_counts = Counter[tuple[str, str]]()  # by (name, error code)
-        self.rejected_counts = Counter[str]()  # the errors that were rejected before execution
-        # By error code: errors counted for both a call and its script. INFO shows each once.
+        self.traffic = Traffic()  # The bytes from and to clients.
+        self.received_rate, self.sent_rate = RateMeter(clock), RateMeter(clock)  # Bytes per second.
+        self.command_counts = Counter[str]()  # Successful calls, by command name.
+        self.error_counts = Counter[tuple[str, str]]()  # Errors, by command name and error code.
+        # By command name, how many of those errors were rejections before execution.
+        self.rejected_counts = Counter[str]()
+        # When a script fails with the error of one of its calls, both count that error. This holds
+        # the number of such errors by code, so that INFO can show each only once.
         self.propagated_errors = Counter[str]()
-        self.busy_s: dict[str, float] = {}  # execution time, by name
+        self.busy_s: dict[str, float] = {}  # The execution time, by command name.
         self.recent = RecentActivity(node, self.command_counts, self.busy_s, self._errors_by_kind)
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
-        self.scripts = LatencyHistogram()  # including all waiting
+        self.scripts = LatencyHistogram()  # The latency of scripts, including all waiting.
         self.history = SampleHistory(self.reads, self.writes, node.loop)
         self.memory_peak_bytes = 0
         self.memory_excess = OverLimitTimer(clock)
-        self.memory_full_s = -math.inf  # when it last had an excess
-        self._slow_logged_s = 0.0  # when a slow write was last logged
+        self.memory_full_s = -math.inf  # When memory was last over its limit.
+        self._slow_logged_s = 0.0  # When a slow write was last logged.
 
     def reset(self) -> None:
-        """Reset what CONFIG RESETSTAT resets in Redis: not the latency spikes or the memory peak."""
+        """Reset the statistics for CONFIG RESETSTAT. As in Redis, latency spikes and the memory
+        peak stay.
+        """
         self.commands_count = self.connections_count = self.refusals_count = 0
         for counts in (self.command_counts, self.error_counts, self.rejected_counts, self.busy_s):
             counts.clear()
@@ -280,7 +294,8 @@ class Statistics:
         found = Counter[str]()
         for (_, code), count in list(self.error_counts.items()):
             found[code] += count
-        return found - self.propagated_errors.copy()  # scripts may add some meanwhile
+        # Copy it, because scripts may add errors meanwhile.
+        return found - self.propagated_errors.copy()
 
     def _errors_by_kind(self) -> Counter[str]:
         return self.errors_by_code() + Counter({"refused connection": self.refusals_count})
@@ -305,7 +320,7 @@ class Statistics:
             return
         self._slow_logged_s = now_s
         phases = self._node.internal.write_phases(last_index, began_s, now_s)
-        # A write that was refused, as without a primary, has no phases.
+        # A write that was refused, for example for lack of a primary, has no phases.
         where = "".join(f" {k}={v:.3f}" for k, v in phases._asdict().items()) if phases else ""
         name = printable(unwrap_session(commands[0])[0]).upper()
         log.warning("slow writes=%d first=%s took=%.3f%s", count, name, now_s - began_s, where)
