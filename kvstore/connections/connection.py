@@ -238,7 +238,7 @@ class ClientConnection:
                 self._reader.resume(self)
             else:
                 self._wake_thread()
-        except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
+        except Exception as error:  # noqa: BLE001  # The client is gone, or there is a bug.
             self._close(error)
 
     @property
@@ -331,7 +331,7 @@ class ClientConnection:
             if self._parser.broken:
                 self.client.socket.record_close("it has violated the protocol")
                 lingering_close(self._sock)
-        except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
+        except Exception as error:  # noqa: BLE001  # The client is gone, or there is a bug.
             # Drop the exception, whose traceback would form a reference cycle with this connection.
             self._failure = None
             self._close(error)

@@ -156,7 +156,7 @@ class ClientReader:
         try:
             if connection.read(self._receiver, self._dispatch):
                 return
-        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+        except Exception as error:  # noqa: BLE001  # A bug must end only this connection.
             connection.leave_loop(error)
         else:
             connection.leave_loop()
@@ -173,7 +173,7 @@ class ClientReader:
             may_run = is_same_leader and not client.is_closing
             if may_run and self._dispatch(connection, ()):
                 return
-        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+        except Exception as error:  # noqa: BLE001  # A bug must end only this connection.
             connection.leave_loop(error)
         else:
             connection.leave_loop()

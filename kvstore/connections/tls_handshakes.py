@@ -151,7 +151,7 @@ class TlsHandshakes:
                     self._clock.now_s(), gone_s=seconds_since_close(sock)
                 )
             then = handshake.on_failed
-        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+        except Exception as error:  # noqa: BLE001  # A bug must end only this connection.
             log_connection_error(handshake.address, error)
             then = handshake.on_failed
         if then is None:

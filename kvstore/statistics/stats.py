@@ -163,7 +163,7 @@ class RateMeter:
     @property
     def per_second(self) -> int:
         """The average rate over the kept samples."""
-        samples = self._samples.copy()  # another thread may reset them
+        samples = self._samples.copy()  # Another thread may reset the samples.
         if len(samples) < 2:
             return 0
         while len(samples) > 2 and samples[0][0] < samples[-1][0] - RATE_WINDOW_S:
@@ -195,7 +195,7 @@ class OverLimitTimer:
     @property
     def current_s(self) -> float:
         """The duration of the current excess, or 0."""
-        since_s = self._since_s  # another thread may reset it
+        since_s = self._since_s  # Read it once, because another thread may reset it.
         return 0.0 if since_s is None else self._clock.now_s() - since_s
 
     @property
