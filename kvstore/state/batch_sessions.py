@@ -12,20 +12,23 @@ After a lost connection the client makes another attempt at any node, which firs
 Rule 1: a session's (batch, attempt, position) only grows, and a command with a lower tag is not
 executed. So a frozen node that wakes up can't execute an attempt that was fenced.
 
-Rule 2: the *floor* is the highest batch number of any dropped session. A command opens a missing
-session only if its batch is above the floor. For such a batch, a missing session proves that none
-of its commands has been executed.
+Rule 2: the *floor* is the highest batch number of any dropped session. If a command's session is
+unknown and its batch is above the floor, none of that batch can have been executed, so the session
+is created. At or below the floor, the session may have executed the batch and then been dropped, so
+the command is refused.
 
 Rule 3: clients derive batch numbers from cluster time, so that new batches are above the floor. A
 wrong clock can cause an ``EXPIRED`` error, but never a duplicate.
 
-Rule 4: kept replies are *not* part of the replicated state, because the reply to a read such as
-RANDOMKEY differs between nodes. They are saved with their session, but affect neither the state
-hash nor the choice of the session to drop. Each node discards replies by its own memory budget.
+Rule 4: the replies that are kept for a retry are *not* part of the replicated state, because the
+reply to a read such as RANDOMKEY differs between nodes. They are saved with their session, but
+affect neither the state hash nor the choice of the session to drop. Each node discards replies by
+its own memory budget.
 
-Rule 5: the undo record of an acknowledged blocking pop *is* replicated, because ONCE NACK needs it
-to put the element back. It is kept until the batch after the one with the ACK begins, or until
-newer records exceed a budget that is the same on all nodes.
+Rule 5: after a client has acknowledged a blocking pop (ONCE ACK), it may still ask to put the
+element back (ONCE NACK). The *undo record* that makes this possible *is* replicated. It is kept
+until the client begins its next batch after the ACK, or until newer records exceed a budget that is
+the same on all nodes.
 
 ``kvstore/state/store.py`` calls this module while it applies an entry, under the store lock.
 """
@@ -50,54 +53,67 @@ from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 BATCH_SESSION_TTL_MS: Final = 1000 * BATCH_SESSION_TTL_S
 BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one is dropped
-# Size limits for the kept replies of one batch, and for those of all sessions on one node.
+# Replies are stored so that a retried batch can get them again. These limit their total size for
+# one batch, and for all sessions on one node.
 BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024
 ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
-# The limit for the undo records of all sessions. A single larger record is kept, but alone.
+# An *undo record* holds a popped element, so that it can be put back. This limits their total size.
+# A single record above the limit is still kept, but displaces all others.
 UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024
-SHORT_REPLY_BYTES: Final = 64  # a reply up to this size is kept even over the batch limit
-SHORT_ERROR_BYTES: Final = 1024  # a longer error can only come from a script that has run
+# A reply up to this size is stored even if its batch has reached BATCH_REPLIES_BYTES_MAX.
+SHORT_REPLY_BYTES: Final = 64
+# An error reply up to this size is always stored too. A longer error can only come from a script
+# that has run, so a retry may safely report it as "executed, but the reply was not kept".
+SHORT_ERROR_BYTES: Final = 1024
 # The memory that a session and a kept reply use in addition to the reply's bytes.
 SESSION_OVERHEAD_BYTES: Final = 500
 REPLY_OVERHEAD_BYTES: Final = 120
 
-# Batch sessions are saved in the same table as the sessions of ``kvstore/state/sessions.py``, which
-# have lower row ids. The floor is saved under this row id, and a batch session under this number
-# plus its id.
+# Batch sessions share a table on disk with the sessions of ``kvstore/state/sessions.py``, whose row
+# ids are lower. The row with this id holds the *floor*: the highest batch number of any dropped
+# session. A batch session is saved under this number plus its own id.
 FLOOR_ROW: Final = 1 << 62
 SESSION_ID_MAX: Final = FLOOR_ROW - 1
 
 # A command's encoded reply. A transaction has one item for each command that the store executed.
 # None means that the reply was too large to keep.
 KeptReply = Sequence[bytes] | None
-# The kept reply of a transaction that was aborted because a watched key had changed.
+# This is stored as the reply of a transaction that was aborted because a watched key had changed.
 WATCH_FAILED: Final = (b"",)
 
 _NEVER_MS: Final = 2**63
 _NS_PER_MS: Final = 10**6
 _FLOOR: Final = struct.Struct(">Q")
 _pack_for_hash = struct.Struct(">QQHHQ").pack
-# A saved session begins with batch, attempt, done_count, used_ms, used_order, settled_pop, and
-# whether replies are kept. Each reply follows as an argument list: its position, "+" (or "-" if it
-# was too large), and its parts.
+# The header of a saved session: the fields batch, attempt, done_count, used_ms, used_order and
+# settled_pop, and whether the session still has its replies. Each reply follows as an argument
+# list: the command's position in the batch, then "+" and the reply, or "-" if it was too large.
 _ROW: Final = struct.Struct(">QHHQQQ?")
-_UNDO_POSITION: Final = -1  # the undo record is saved like a reply at this position
+# A saved session lists its replies by position. Its undo record, which puts a popped element back,
+# is saved in that list under this position.
+_UNDO_POSITION: Final = -1
 
 
 class BatchExpiredError(KVError):
-    """The batch is too old to open a session. None of its remaining commands will execute."""
+    """The batch's session is unknown, and may have been dropped after executing a part of it.
+
+    So none of the batch's remaining commands will be executed.
+    """
 
     resp_code = "EXPIRED"
 
 
 class ResumeError(OutcomeUnknownError):
-    """This attempt at a batch can't continue. The client should retry, preferably at another node."""
+    """The node can't finish this batch of requests. The client should resend it with ONCE RESUME.
+
+    It had better do so at another node.
+    """
 
     resp_code = "RESUME"
 
 
 class BatchSession:
-    """The progress of one client's latest batch, and the replies that this node keeps for it."""
+    """How far a client's latest batch of requests was executed, with the replies for a retry."""
 
     __slots__ = (
         *("attempt", "batch", "done_count", "hash", "id"),
@@ -108,20 +124,24 @@ class BatchSession:
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self.batch = self.attempt = 0
-        self.done_count = 0  # the commands before this position are executed, or never will be
-        # The batch number of the latest *settled* pop: a blocking pop that was acknowledged or
-        # can't be undone, and so is no longer tracked as a delivery. 0 if there is none.
+        # The commands of the batch before this position have been executed, or never will be.
+        self.done_count = 0
+        # The number of the batch that holds the client's latest *settled* blocking pop, or 0. A pop
+        # is settled once the client has acknowledged it, or an attempt to put its element back has
+        # failed.
         self.settled_pop = 0
-        self.undo_record = b""  # lets ONCE NACK put the settled pop's element back
+        self.undo_record = b""  # how to put back that pop's element, if the client sends ONCE NACK
         self.used_ms = 0
-        self.used_order = 0  # restores the order of last use after a restart
+        self.used_order = 0  # a sequence number of the last use, to restore LRU order on load
         self.hash = 0
-        # The kept replies by position in the batch. A command whose position is missing was not
-        # executed. None means that this node has discarded all replies of the batch.
+        # The replies stored for a retry, by the command's position in the batch. A command whose
+        # position is missing was not executed. None means that this node has discarded all replies
+        # of the batch to save memory.
         self.replies: dict[int, KeptReply] | None = {}
         self.replies_bytes = 0
-        # For each read whose reply was too large to keep, the ``versions_digest`` of its keys, by
-        # position in the batch. This is not saved.
+        # For each read whose reply was too large to store: a digest of the versions of its keys, by
+        # position in the batch. A retry may repeat the read if they are unchanged. Not saved to
+        # disk.
         self.read_versions: dict[int, bytes] | None = None
 
     def compute_hash(self) -> int:
@@ -164,7 +184,7 @@ class BatchSession:
 
 
 def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
-    """Encode a command's reply for keeping in its batch session. Returns None if it is too large."""
+    """Encode a command's reply, to be stored for a retry. Returns None if it is too large."""
     if argv[0] == b"KEEP":
         return argv[1:] or None
     if reply_size_bytes(reply) > BATCH_REPLIES_BYTES_MAX:
@@ -180,10 +200,10 @@ def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
 
 
 def is_always_kept(reply: Sequence[bytes]) -> bool:
-    """Return whether a reply is short enough to be kept even if its batch is over the size limit.
+    """Return whether a reply is short enough to be stored even if its batch is over the size limit.
 
-    Errors may be longer than other replies. They must be kept, because a retry takes a reply that
-    was dropped for its size as proof that the command was executed.
+    Errors get a higher limit than other replies. If a reply is dropped for its size, a retry tells
+    the client that the command was executed, which would be wrong for a command that failed.
     """
     is_error = all(part[:1] == b"-" for part in reply)
     return sum(map(len, reply)) <= (SHORT_ERROR_BYTES if is_error else SHORT_REPLY_BYTES)
@@ -198,12 +218,12 @@ class BatchSessions:
 
     def __init__(self, dirty: DirtyTracker[int]) -> None:
         self.floor = 0
-        self.hash = 0  # the floor plus the hashes of all sessions: part of the state hash
+        self.hash = 0  # this table's part of the state hash: ``floor`` plus each session's hash
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self._dirty = dirty
         self._sessions: OrderedDict[int, BatchSession] = OrderedDict()
         self._used_order = 0
-        # The sessions that have an undo record, also in order of last use.
+        # The sessions that can still put back an acknowledged pop, least recently used first.
         self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()
         self._undo_records_bytes = 0
         # Local to this node: the sessions that have kept replies, the oldest batch first.
@@ -223,11 +243,16 @@ class BatchSessions:
         return self._sessions.get(session_id)
 
     def refusal(self, tag: BatchTag, now_ms: int) -> BatchExpiredError | ResumeError | None:
-        """Return the error that forbids executing the command with this tag, or None if it may run."""
+        """Return None if the command with this tag may be executed, or else the error for it.
+
+        A command is refused if its session has moved past it, or if its session may have been
+        dropped. So no command is executed twice.
+        """
         session_id, batch, attempt, position, _ = tag
         if batch > max(self.floor, now_ms * _NS_PER_MS) + BATCH_SESSION_TTL_MS * _NS_PER_MS:
-            # When this session is dropped, its batch number becomes the floor. A number this high
-            # would then make the batches of all other clients count as expired.
+            # Once a session is dropped, no new session may begin at or below its batch number
+            # (``floor``). Batch numbers are timestamps, so one far in the future would then lock
+            # out all other clients.
             return ResumeError("the batch number is far ahead of cluster time: see ONCE HELLO")
         session = self._sessions.get(session_id)
         if session is None:
@@ -239,17 +264,21 @@ class BatchSessions:
         return None
 
     def are_independent(self, session_ids: Sequence[int]) -> bool:
-        """Return True if no command of these sessions can cause another's to be refused.
+        """Return True if executing a command in one of these sessions can't get another refused.
 
-        That could happen if a session is listed twice, or if opening a new session drops an old
-        one, which raises the floor.
+        That is not certain if a session is listed twice. Nor is it certain if the table would
+        overflow: an old session is then dropped, and new sessions with older batch numbers are
+        refused.
         """
         distinct = {*session_ids}
         new_count = sum(session_id not in self._sessions for session_id in distinct)
         return len(distinct) == len(session_ids) and len(self) + new_count <= BATCH_SESSIONS_MAX
 
     def fence(self, session_id: int, batch: int, attempt: int, now_ms: int) -> None:
-        """End all earlier attempts at a batch. Raises the error that ``refusal`` returns, if any."""
+        """Begin a retry of a batch, so that commands of earlier attempts are refused from now on.
+
+        Raises BatchExpiredError or ResumeError if this attempt is itself refused.
+        """
         if refusal := self.refusal(BatchTag(session_id, batch, attempt, 2**16, 0), now_ms):
             raise refusal
         self._advance(session_id, batch, attempt, 0, now_ms)
@@ -263,10 +292,10 @@ class BatchSessions:
         *,
         bytes_max: float = math.inf,
     ) -> None:
-        """Record that ``count`` commands from ``tag`` on were executed, and all had this reply.
+        """Record that ``count`` commands were executed, and store their reply for a retry.
 
-        ``bytes_max`` is this node's budget for the replies of all sessions. It applies if it is
-        lower than ALL_REPLIES_BYTES_MAX.
+        ``tag`` identifies the first command, and all had the same ``reply``. If the replies of all
+        sessions then exceed ``bytes_max`` or ALL_REPLIES_BYTES_MAX, the oldest are discarded.
         """
         session_id, batch, attempt, position, _ = tag
         session = self._advance(session_id, batch, attempt, position + count, now_ms)
@@ -289,9 +318,10 @@ class BatchSessions:
             self._discard_replies(oldest)
 
     def keep_versions(self, tag: BatchTag, versions_digest: Callable[[], bytes | None]) -> None:
-        """Record the versions of a read's keys, if its reply was too large to keep.
+        """Record the versions of a read's keys, if its reply was too large to store for a retry.
 
-        Call this after ``keep``. A retry may repeat the read as long as the versions are unchanged.
+        The retry can then run the read again, provided that the keys have not changed. Call this
+        after ``keep``.
         """
         session = self._sessions[tag.session]
         is_too_large = (session.replies or {}).get(tag.position, ()) is None
@@ -302,7 +332,7 @@ class BatchSessions:
     def _advance(
         self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
     ) -> BatchSession:
-        """Advance a session to this batch, attempt and position, opening it if necessary."""
+        """Record how far a session has got, and mark it as just used. Creates a missing session."""
         self._touch(session_id)
         session = self._sessions.get(session_id)
         if session is None:
@@ -314,11 +344,12 @@ class BatchSessions:
             self._sessions.move_to_end(session_id)
         if session.undo_record:
             self._with_undo_record.move_to_end(session_id)
-            # The batch after the pop holds its ACK. Once a further batch begins, the client can no
-            # longer send ONCE NACK.
+            # A client pops in one batch, and acknowledges the pop in the next. Once a third batch
+            # begins, the client can no longer ask to put the element back, so drop the undo record.
             if session.batch not in (batch, session.settled_pop):
                 self._discard_undo_record(session)
-        if batch != session.batch:  # a new batch shows that the client has all earlier replies
+        # A client begins a new batch only when it has all replies to the last one, so drop those.
+        if batch != session.batch:
             self._discard_replies(session)
             session.batch, session.done_count, session.replies = batch, 0, {}
         session.attempt = attempt
@@ -330,18 +361,20 @@ class BatchSessions:
         return session
 
     def is_pop_settled(self, session_id: int, batch: int) -> bool:
-        """Return whether this batch's blocking pop is settled: acknowledged, or impossible to undo."""
+        """Whether the blocking pop in this batch was acknowledged, or could not be undone."""
         session = self._sessions.get(session_id)
         return session is not None and session.settled_pop == batch != 0
 
     def set_settled_pop(self, session_id: int, batch: int) -> None:
-        """Record that this batch's blocking pop is settled. Batch 0 means that no pop is.
+        """Record that the blocking pop in this batch was acknowledged, or could not be undone.
 
-        Discards the undo record of the previous pop. Does nothing if the session does not exist.
+        A ``batch`` of 0 clears that mark. Either way, the session's undo record is discarded, so
+        the element that it holds can't be put back any more. Does nothing if the session does not
+        exist.
         """
         if session := self._sessions.get(session_id):
-            # This must come first, because it lets a save in progress copy the row before it
-            # changes.
+            # Call this before changing ``settled_pop``. It also announces the change to a save in
+            # progress, which must copy the session while it still has its old values.
             self._discard_undo_record(session)
             session.settled_pop = batch
             self._update_hash(session)
@@ -349,10 +382,11 @@ class BatchSessions:
     def keep_undo_record(
         self, session_id: int, record: bytes, now_ms: int, *, bytes_max: int | None
     ) -> None:
-        """Keep the undo record of a pop that was just acknowledged. Old records make room.
+        """Store how to undo a pop that was just acknowledged, in case the client sends ONCE NACK.
 
-        ``bytes_max`` is the budget for all undo records if a memory limit is set. It must be the
-        same on all nodes.
+        The oldest records of other sessions are discarded to make room. ``bytes_max`` limits the
+        size of all records if a memory limit is set. It must be the same on all nodes, because the
+        records are replicated state.
         """
         session = self._sessions.get(session_id)
         if session is None or (bytes_max is not None and len(record) > bytes_max):
@@ -364,12 +398,12 @@ class BatchSessions:
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)
-        # Count this as a use of the session, so that ``load`` restores the records in the same
-        # order.
+        # Mark the session as just used. After a restart, ``load`` orders the undo records by their
+        # sessions' last use, and must arrive at the same order as the nodes that kept running.
         self._advance(session_id, session.batch, session.attempt, 0, now_ms)
 
     def undo_record(self, session_id: int, batch: int) -> bytes:
-        """The undo record of this batch's acknowledged pop; empty if it is not kept."""
+        """Return how to undo the acknowledged pop in this batch; b"" if that is not kept."""
         session = self._sessions.get(session_id)
         return session.undo_record if session and session.settled_pop == batch else b""
 
@@ -421,13 +455,13 @@ class BatchSessions:
         self.expires_ms = _NEVER_MS
 
     def drop_all(self) -> None:
-        """Drop all sessions, as after a restore, when they lag behind their clients."""
+        """Drop all sessions. After a restore, they would not know what their clients did since."""
         self.expire(_NEVER_MS)
 
     # ---- To the disk and back ----
 
     def row(self, row_id: int) -> SessionRow | None:
-        """Return the row to save under this id, or None if there is no such row."""
+        """Return the row to save under this id: a session, ``floor``, or None if it is unused."""
         if row_id == FLOOR_ROW:
             return (row_id, _FLOOR.pack(self.floor)) if self.floor else None
         session = self._sessions.get(row_id - FLOOR_ROW)

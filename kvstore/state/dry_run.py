@@ -1,17 +1,19 @@
 """Decides whether a transaction or script fits under the memory limit, before it writes anything.
 
 How much a command adds depends on the commands before it, and the store can't roll back. So writes
-that might not fit are first executed on an overlay (``kvstore/data/engine/overlay.py``). Then they
-are either refused together, or executed on the store without further checks.
+that might not fit are first executed on an overlay: a throwaway, copy-on-write view of the store
+(``kvstore/data/engine/overlay.py``). Then they are either refused together, or executed on the
+store without further checks.
 
-Rule 1: the request's own size does not count toward the limit. It was already checked when the
-request was admitted, as the size of a large SET is.
+Rule 1: the request's own size does not count toward the limit. The node checked that size when it
+accepted the request, as it does for a large SET.
 
 Rule 2: writes that don't make the data larger always fit, even if the data is over the limit.
 
 Rule 3: every node makes this decision for a transaction by itself, so all must reach the same
-result. A change to this module, or to a command's flag ``amplifies``, therefore needs a new cluster
-level. For a script, only the primary decides.
+result. A change to this module therefore needs a new cluster level, so that it takes effect only
+once all members have it. So does a change to which commands can create much data (the flag
+``amplifies``). For a script, only the primary decides.
 
 The caller holds the store lock.
 """
@@ -32,7 +34,8 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import queued_commands_size_bound
 
-# A write without the flag ``amplifies`` is assumed to add at most this many times its own size.
+# A write is assumed to add at most this many times its own size to the data. The exceptions are
+# commands such as COPY, which have the flag ``amplifies``.
 _GROWTH_FACTOR: Final = 8
 
 _WRITES: Final = {
@@ -51,17 +54,17 @@ def is_write_on_keys(argv: Argv) -> bool:
 
 
 def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
-    """Whether these commands might add more than ``headroom_bytes``."""
+    """Return whether these commands might grow the data by more than ``headroom_bytes``."""
     return _GROWTH_FACTOR * queued_commands_size_bound(commands) > headroom_bytes or any(
         argv[0].upper() in _AMPLIFYING for argv in commands
     )
 
 
 def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:
-    """Return whether the writes after the first one certainly fit, so that no dry run is needed.
+    """Return whether all writes of a transaction but the first are sure to fit into memory.
 
-    The first write checks the memory limit itself, before it changes anything. This shortcut keeps
-    a ZUNIONSTORE that is followed by DEL or EXPIRE from being computed twice.
+    No dry run is needed then, because the first write checks the memory limit itself before it
+    changes anything. This saves computing a ZUNIONSTORE twice if only DEL or EXPIRE follows it.
     """
     headroom_bytes = keys.blocks.memory_guard.bytes_max - keys.data_bytes
     return not needs_dry_run([argv for _, argv in writes[1:]], headroom_bytes)
@@ -74,7 +77,10 @@ def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
 
 
 class _RequestGuard(MemoryGuard):
-    """A memory guard that charges a command with all that its request has added so far."""
+    """Checks the memory limit for a whole transaction or script, not for each command alone.
+
+    A command's need includes all that the earlier commands have added.
+    """
 
     start_bytes = 0  # the size of the data before the request
 
@@ -98,15 +104,17 @@ class DryRun:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # Pass on how much memory was missing, so that eviction can make room for a retry.
+        # If the writes did not fit, tell the real store how much memory they need. Eviction then
+        # makes room for the client's retry.
         self._store_guard.copy_wanted_from(self._guard)
         self._overlay.close()
 
     def run(self, writes: Sequence[Write], bytes_max: int, admitted: Sequence[Argv]) -> None:
-        """Execute one request's writes. Raises OutOfMemoryError if the data exceeds ``bytes_max``.
+        """Execute the writes of one transaction or script on the overlay, to see whether they fit.
 
-        A ``bytes_max`` of 0 means no limit. The size of the commands in ``admitted`` does not count
-        toward the limit, because it was checked when they were admitted.
+        Raises OutOfMemoryError if they grow the data beyond ``bytes_max``; 0 means no limit.
+        ``admitted`` are the commands that the client sent. The limit is raised by their size,
+        because the node checked that size when it accepted the request.
         """
         context, databases, guard = self._overlay.context, self._overlay.databases, self._guard
         context.next_revision = context.revision + 1
@@ -123,6 +131,7 @@ class DryRun:
                 raise
             except KVError:
                 pass  # a command that fails changes nothing
-            # Commands don't check small additions themselves, and those can add up.
+            # Most commands add little, and don't check the memory limit themselves. Their additions
+            # can add up, so check the total after the last write, and after each one like COPY.
             if name in _AMPLIFYING or number == len(writes):
                 guard.require(keys.data_bytes, 0, 0, context.now_ms)

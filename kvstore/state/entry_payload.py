@@ -1,8 +1,9 @@
 """Encodes write commands, with their envelopes, as the payload of log entries.
 
 An entry is stored and committed whole, but each of its commands succeeds or fails alone. Each
-command has an *envelope*: its database, and its position in the client's session or batch session.
-There are four formats:
+command has an *envelope*: its database, and its position in the client's session or batch session,
+by which a retry is recognized. The *cluster level*, the feature version that all members support,
+decides which formats may be written. There are four formats:
 
 - Format 4 holds many commands. After the header comes one *column* for each envelope field that
   any command uses, and then the arguments. An entry of fast-path SETs instead has their batch
@@ -46,21 +47,23 @@ from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 SessionTag = tuple[int, int, int]
 
 
-# For each batch in an entry of fast-path SETs: the tag of its first SET, and its number of SETs.
+# An entry of plain SETs may combine the batches of several clients. Each batch is a *run*, given by
+# the BatchTag of its first SET and by its number of SETs.
 TaggedRuns = Sequence[tuple[BatchTag, int]]
 
 
 class Envelope(NamedTuple):
-    """A logged command's database and tags."""
+    """The context of a logged command: its database, and the ids by which a retry is recognized."""
 
     database: int = 0
     session_tag: SessionTag | None = None  # None if the command is not in a session
-    batch_tag: BatchTag | None = None  # None if the command is not in a batch session
+    batch_tag: BatchTag | None = None  # None unless the command came in an ``ONCE BATCH``
 
 
 Write = tuple[Envelope, Argv]
 
-# One shared envelope without tags for each database. Most writes use the one for database 0.
+# For each database, the envelope of commands that belong to no session. These objects are shared,
+# and most writes use the one for database 0.
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 NO_ENVELOPE: Final = IN_DATABASE[0]
 
@@ -77,24 +80,30 @@ _FORMAT_ENVELOPES: Final = 4
 # Formats 3 and 4: the format number, now_ms, the number of commands, and the total number of args.
 # Then come each command's argc, the length of each arg, and the args.
 _COMMANDS_HEADER = struct.Struct(">BQII")
-# In format 4, the header is followed by a byte of flags (``which``) that says which columns are
-# present, and then by the columns. _DATABASES is a column with one byte for each command. _SESSIONS
-# has a SessionTag for each command, all zeros if the command has none.
+# In format 4, the header is followed by a byte of flags, called ``which``. Most flags announce a
+# *column*: an array with one value for each command, placed before the commands. The column
+# _DATABASES has each command's database, in one byte. The column _SESSIONS has each command's
+# SessionTag, or zeros if it has none.
 _DATABASES, _SESSIONS = 1, 2
-# From level 8 on: a column with a BatchTag for each command, all zeros if the command has none.
+# This flag announces an array with each command's BatchTag, or zeros if the command has none. It
+# needs cluster level 8.
 _BATCH_TAGS: Final = 8
-# There are no columns. All commands are SETs without an envelope, and the rest of the payload is
-# RESP.
+# This flag says that all commands are plain SETs in database 0, outside any session. The rest of
+# the payload is those SETs in RESP, as the clients sent them.
 _SETS: Final = 4
-# Like _SETS, but the RESP is preceded by the number of TaggedRuns and by the runs themselves.
+# Like _SETS, but the SETs belong to batch sessions. Before the RESP come the number of batches, and
+# for each batch the BatchTag of its first SET and its number of SETs.
 _TAGGED_SETS: Final = 12
-# From level 9 on: an ACL revision directly follows the byte of flags.
+# This flag says that the ACL revision under which the writes were authorized comes directly after
+# the byte of flags. It needs cluster level 9.
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
-# From level 10 on: the ACL revision is followed by the length of a user's name, and the name.
+# This flag says that the ACL revision is followed by the user who sent the writes: the length of
+# the name, and the name. It needs cluster level 10.
 _HAS_USER: Final = 32
 _USER_LENGTH_BYTES: Final = 4
-# From level 9 on: a memory limit precedes the columns. Entries of fast-path SETs never have one.
+# This flag says that the payload has a memory limit for its commands, before the per-command
+# arrays. It needs cluster level 9, and is never combined with _SETS.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
 _WHICH_AT: Final = _COMMANDS_HEADER.size  # the offset of the byte of flags
@@ -156,7 +165,8 @@ def with_batch_tag(write: Write, tag: BatchTag | None) -> Write:
 def encode_payload(now_ms: int, argv: Argv) -> bytes:
     """Encode a timestamp and one validated command as ``Entry.data``.
 
-    If the command has an envelope, ``argv`` must include it as prefix arguments.
+    If the command needs a database or a session, ``argv`` must already begin with a prefix such as
+    ``IN 3``: see ``inline_envelope``.
     """
     argc = len(argv)
     if argc > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
@@ -195,10 +205,12 @@ def encode_batch(
 ) -> bytes:
     """Encode a timestamp and validated commands that are proposed together as ``Entry.data``.
 
-    ``acl_revision`` is the ACL revision under which the client writes were admitted.
-    ``memory_limit`` limits how far they may grow the data
-    (``kvstore/data/engine/memory_guard.py``). Both need cluster level 9. ``user`` is set if one
-    user sent all the writes, and needs level 10.
+    ``acl_revision`` is the version of the ACL users against which the node checked the writes'
+    permissions. ``user`` is their user, if they all have the same. With these two, the store
+    refuses the writes if the permissions have changed meanwhile. ``memory_limit`` is the size up to
+    which the writes may grow the data.
+
+    ``acl_revision`` and ``memory_limit`` need cluster level 9, and ``user`` needs level 10.
     """
     if level < ENVELOPES_LEVEL:
         return encode_argvs(now_ms, [*map(inline_envelope, writes)])
@@ -214,7 +226,7 @@ def encode_batch(
 
 
 def _encode_which(which: int, acl_revision: int | None, user: bytes) -> bytes:
-    """Encode the flags that say which columns follow, and then the ACL revision and user, if given."""
+    """Encode a format 4 payload's byte of flags, then the ACL revision and user, if given."""
     if acl_revision is None:
         return bytes((which,))
     if not user:
@@ -290,10 +302,10 @@ def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
 def merge_tagged_sets(
     groups: Sequence[tuple[BatchTag, FastPathSets]],
 ) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
-    """Merge groups of fast-path SETs from batch sessions, and yield one group per entry.
+    """Like ``merge_fast_path_sets``, for SETs that carry a BatchTag so that they can be retried.
 
-    Each input group comes with the tag of its first SET. Each merged group is yielded with the tags
-    and lengths of the groups that it contains.
+    Each input group is one client's batch, with the tag of its first SET. For each log entry, this
+    yields the merged SETs, and the tag and length of each batch among them.
     """
     rest = iter(groups)
     for merged in merge_fast_path_sets([sets for _, sets in groups]):
@@ -312,9 +324,10 @@ def encode_set_commands(
     acl_revision: int | None = None,
     user: bytes = b"",
 ) -> bytes:
-    """Encode a group of fast-path SETs as ``Entry.data``.
+    """Encode plain ``SET key value`` requests as ``Entry.data``, keeping their RESP bytes.
 
-    ``runs`` is either empty, or gives the batch tags of all the SETs.
+    If the SETs belong to batch sessions, ``runs`` has each batch's first tag and its number of
+    SETs.
     """
     count = len(sets.keys)
     header = _COMMANDS_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
@@ -348,7 +361,10 @@ def payload_timestamp(data: bytes) -> int:
 
 
 def payload_acl_revision(data: bytes) -> int | None:
-    """Decode only the ACL revision; None if there is none, as in the servers' own entries."""
+    """Decode only the ACL revision under which the entry's writes were authorized.
+
+    Returns None if the payload has none, as in the entries that the servers propose themselves.
+    """
     is_whole = len(data) >= _USER_AT
     if is_whole and data[0] == _FORMAT_ENVELOPES and data[_WHICH_AT] & _HAS_ACL_REVISION:
         revision: int = _WITH_ACL_REVISION.unpack_from(data, _WHICH_AT)[1]
@@ -370,7 +386,10 @@ def payload_memory_limit(data: bytes) -> int:
 
 
 def _decode_which(data: bytes) -> tuple[int, int]:
-    """Return the column flags of a format 4 payload, and the offset at which its body begins."""
+    """Return the flags of a format 4 payload, and the offset just after its ACL revision and user.
+
+    The two flags that announce those optional fields are cleared in the result.
+    """
     if not (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
         return which, _WHICH_AT + 1
     if not which & _HAS_USER:
@@ -408,9 +427,9 @@ def decode_set_commands(
 
 
 def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
-    """Decode the tagged runs at offset ``at``, and return them with the offset of their end.
+    """Decode the list of (first BatchTag, number of SETs) at ``at``, and return it with its end.
 
-    Returns no runs if the data is truncated.
+    The list is empty if the data is truncated.
     """
     begin = at + _RUNS_COUNT.size
     end = begin + _RUN.size * int.from_bytes(data[at:begin])

@@ -1,6 +1,7 @@
 """The log commands for scripts that a secondary forwards to the primary.
 
-A secondary can forward a script request in two ways. If it sends the request as a message, the
+A *script request* is one or more EVALs or the like from a secondary's client, identified by a name.
+The secondary can forward it in two ways. If it sends the request directly to the primary, the
 primary logs only the result:
 
     REPLY name has-written calls reply*          the replies, in the same entry as the writes
@@ -73,7 +74,9 @@ class ForwardedScriptTable:
         # The requests that wait for the primary, by name. The store shares this dict, so it must
         # never be replaced by another one.
         self.requests: dict[bytes, bytes] = {}
-        self._calls: dict[bytes, bytes] = {}  # from CALLED, kept until the request's ANSWER
+        # The commands that each request's scripts have called, by request name. A CALLED entry
+        # stores them here, and the ANSWER that follows reports them.
+        self._calls: dict[bytes, bytes] = {}
 
     def commands(self) -> dict[bytes, CommandFunction]:
         """Return the handlers of this table's log commands.
@@ -94,9 +97,10 @@ class ForwardedScriptTable:
             self._set_request(name, b"")
 
     def complete(self, answer: Argv) -> Argv:
-        """Remove the waiting request that an ANSWER names, and report its result to the observers.
+        """Apply ANSWER, the log command with which the primary finishes a forwarded script.
 
-        Returns the EXEC with the script's writes, which is empty if there were none.
+        Removes the waiting request, and queues its replies for this node's observers. Returns an
+        EXEC with the script's writes for the caller to execute, or an empty list if there are none.
         """
         name, store = answer[1], self._store
         replies, written = decode_script_result(answer)
@@ -107,7 +111,7 @@ class ForwardedScriptTable:
         return written
 
     def _apply_reply(self, keys: Keyspace, argv: Argv) -> Reply:
-        """REPLY: report a script request's replies to the observers."""
+        """REPLY: queue a forwarded script's replies, so that its client's node can send them."""
         _, name, has_written, calls, *replies = argv
         store = self._store
         result = ScriptResult(name, replies, store.applied_index + 1, has_written == b"1", calls)

@@ -121,7 +121,7 @@ def library_body(code: bytes) -> bytes:
 
 
 def encode_functions(functions: Iterable[Function]) -> bytes:
-    """Encode the script worker's report of the functions that a library registered."""
+    """Encode a library's functions, for the process that runs Lua to send them to the node."""
     return encode_argvs(0, [*map(_function_to_args, functions)])
 
 

@@ -78,7 +78,9 @@ def due_payloads(
     keys are purged at most, divided evenly among the databases. The caller holds the store lock.
     """
     if not node.cluster_clock.is_synchronized:
-        return ()  # wait until this node has applied its log, which synchronizes the clock
+        # A new primary knows the cluster time only once it has applied its log. Until then, it
+        # can't give an entry a timestamp.
+        return ()
     now_ms = node.cluster_clock.now_ms()
     payloads = [
         *due_level_entry(node, store),
@@ -135,7 +137,11 @@ def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
 
 
 def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
-    """Return a CLOCK entry if the wall clocks have drifted from the agreed offset to cluster time."""
+    """Return a CLOCK entry if the members' wall clocks have moved relative to cluster time.
+
+    Cluster time is the steady clock by which TTLs count. The entry sets a new offset from it to
+    Unix time.
+    """
     if store.cluster_level.level == 1:
         return []
     offset_ms = node.due_clock_offset_ms(store.cluster_level.clock_offset_ms)
@@ -178,7 +184,8 @@ def bootstrap_payloads(
     are higher than those of any earlier cluster with the same data. They are still small enough to
     be exact in JavaScript.
     """
-    # With timestamp 0, a restored state's clock stays at the time of the backup.
+    # The state's clock never goes back, so timestamp 0 leaves a restored state at the time of its
+    # backup.
     timestamp_ms = 0 if is_restored else now_ns // 1_000_000
     level, version, _ = PROGRAM
     payloads = [
@@ -186,8 +193,8 @@ def bootstrap_payloads(
         encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
         encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]
-    # A restored state may already have a number of databases. This compare-and-set then fails, and
-    # the state keeps its number.
+    # The SYSTEM command sets the number of databases only if none is stored (version 0). So a state
+    # that was restored from a backup keeps the number that it has stored.
     if databases > DATABASES:
         request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
         payloads.append(encode_payload(timestamp_ms, request))
@@ -195,10 +202,11 @@ def bootstrap_payloads(
 
 
 def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
-    """Return the entries that prepare an empty state for loading keys before the bootstrap.
+    """Return the entries that prepare an empty state, so that Redis' files can be loaded into it.
 
-    These are the bootstrap entries, except the one that sets PEER_AUTH_REQUIRED. That one must come
-    after the first ACL users, so it is left to the bootstrap itself.
+    They are those of ``bootstrap_payloads``, except the one that sets PEER_AUTH_REQUIRED. That
+    entry marks the end of the bootstrap: ACL users set before it count as the cluster's initial
+    users. So it is left for the real bootstrap, which follows the loading.
     """
     level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
     return [level, renew, *others]

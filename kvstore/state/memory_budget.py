@@ -35,16 +35,18 @@ CACHE_BYTES_MAX: Final = 64 << 20
 _CACHE_SHARE: Final = 16
 # A compaction uses three page caches: for the state file, for its copy, and for sorting.
 _CACHES_COUNT: Final = 3
-# The limit for the change feed's recent changes. Their values are mostly shared with the data.
+# The size limit for the history of recent key changes, which the FOLLOW command replays to clients.
+# The history mostly refers to the same value objects as the keys do, so it really needs less.
 RECENT_BYTES_MAX: Final = 32 << 20
 _RECENT_SHARE: Final = 32
-# A --max-memory up to this size can't cover a whole process, so it limits only the data. Of each
-# byte above this size, the data gets an eighth and the overhead gets the rest. From 158 MiB on, the
-# overhead is fully covered.
+# A --max-memory up to this size is too small for a whole process, so it limits only the data. Above
+# this size, the data gets an eighth of each further byte, and the rest goes toward the process's
+# overhead. From 158 MiB on, the limit covers the data and all of the overhead.
 _DATA_ONLY_BYTES_MAX: Final = 82 << 20
 _TRANSITION_SHARE: Final = 8
 _MARGIN_SHARE: Final = 4  # the margin above the limit, for buffers that fill under load
-# The cache of log entries. A node that is slow to apply them keeps UNAPPLIED_FACTOR times as much.
+# The cache of Raft log entries gets 1/64 of --max-memory. While a node is slow to apply entries,
+# the cache may grow to ``raft.core.log.UNAPPLIED_FACTOR`` times that size.
 _LOG_SHARE: Final = 64
 # Requests in flight. The share is small because a request is in memory in several copies.
 _REQUESTS_SHARE: Final = 64
@@ -52,7 +54,8 @@ _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
-# Caps the consumers' reserve when the limit is so small that the command margin exceeds the data.
+# Queue workers may exceed the data limit by at most a quarter of --max-memory. This matters only
+# for a tiny limit, where their usual 8 MiB could be more than all the data.
 _RESERVE_SHARE: Final = 4
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
@@ -88,16 +91,16 @@ def requests_bytes_max(memory_bytes_max: int) -> int:
 
 
 def save_bytes_max(memory_bytes_max: int) -> int:
-    """Return the size limit for each of two buffers of a save to disk.
+    """Return the size limit for each of the two buffers that saving the state to disk needs.
 
-    One holds the names of the unsaved rows. The other holds the old values of rows that change
-    while a save is in progress.
+    One holds the names of the keys that have changed since the last save. The other holds the old
+    values of keys that change during a save, so that the save sees one point in time.
     """
     return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
 
 
 def kept_replies_bytes_max(memory_bytes_max: int) -> int:
-    """Return the size limit for the replies that batch sessions keep.
+    """Return the size limit for the replies that are stored for retries of ``ONCE BATCH``.
 
     These replies count as data, so without a limit they could crowd out the keys.
     """
@@ -127,14 +130,14 @@ def covers_process(memory_bytes_max: int) -> bool:
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:
-    """Return how far one command or batch, with its temporary copies, may exceed the data limit."""
+    """Return how far a running write, with its temporary copies, may exceed the data limit."""
     return max(memory_bytes_max // _COMMAND_SHARE, _COMMAND_BYTES_MIN)
 
 
 def consumer_reserve_bytes(memory_bytes_max: int) -> int:
-    """Return how far a queue's consumers may exceed the data limit while they drain the queue.
+    """Return by how many bytes a queue worker may exceed the data limit, to put a job back.
 
-    This reserve is a part of ``command_margin_bytes``.
+    This is at most half of ``command_margin_bytes``, and does not come on top of it.
     """
     return min(memory_bytes_max // _RESERVE_SHARE, command_margin_bytes(memory_bytes_max) // 2)
 

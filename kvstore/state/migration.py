@@ -26,7 +26,7 @@ class WritesPausedError(StaleAdmissionError):
 
 
 class MigrationState(NamedTuple):
-    """The decoded system key: either a write pause, or the shards that now have the keys."""
+    """The progress of moving all keys to another store: writes are paused, or the move is done."""
 
     # The cluster time at which the write pause ends. 0 means that the migration is complete.
     ends_ms: int = 0
@@ -42,7 +42,7 @@ class MigrationState(NamedTuple):
         return b"%d" % self.ends_ms if self.ends_ms else json.dumps(self.shards).encode()
 
     def is_pause_over(self, now_ms: int) -> bool:
-        """Whether the write pause has timed out."""
+        """Return whether writes were paused for the migration, and that pause has timed out."""
         return 0 < self.ends_ms <= now_ms
 
     @property

@@ -22,7 +22,10 @@ NODE_NUMBERS_MAX: Final = 256
 
 @lru_cache(maxsize=1)  # cached because every new connection needs the numbers
 def decode_node_numbers(text: bytes | None) -> Mapping[MemberId, int]:
-    """The node numbers by member, with former members first."""
+    """Decode the system key that gives each member a small number, for use in client ids.
+
+    The order matters: the numbers of removed members are reused from the front.
+    """
     numbers: Mapping[MemberId, int] = parse_json(text or b"{}")
     return numbers
 

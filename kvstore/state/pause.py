@@ -17,7 +17,8 @@ class Pause(NamedTuple):
 
     ends_ms: int = 0  # in cluster time
     only_writes: bool = True
-    # Tells operators which client set the end time. Empty below PAUSE_ORIGIN_LEVEL.
+    # Describes the client whose CLIENT PAUSE set ``ends_ms``, for operators. It is empty until the
+    # cluster has reached PAUSE_ORIGIN_LEVEL.
     origin: str = ""
 
     @classmethod

@@ -1,7 +1,9 @@
 """A digest of the versions of the keys that a read used.
 
-If a read's reply was too large for its batch session to keep, a retry may repeat the read as long
-as this digest is unchanged. This module does no I/O. Callers hold the store lock.
+When a client retries a batch of requests, a read that was followed by a write must return its
+original reply. That reply is normally stored. If it was too large, this digest is stored instead,
+and the retry may run the read again as long as the digest is unchanged. This module does no I/O.
+Callers hold the store lock.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ def versions_digest(context: ExecutionContext, keys: Keyspace, argv: Argv) -> by
     spec = SPECS_BY_NAME.get(argv[0].upper())
     if spec is None or "read" not in spec.flags or spec.name in _BEYOND_VERSIONS:
         return None
-    # Hide expired keys instead of deleting them, because other nodes may not make this call.
+    # Treat expired keys as missing, but don't delete them. Not every node computes this digest, so
+    # a deletion here would make the nodes' states differ.
     if_expired, context.if_expired = context.if_expired, "hide"
     try:
         versions = [keys.get(key) is not None and keys.version(key) for key in keys_of(spec, argv)]

@@ -6,8 +6,9 @@ offsets, and a replica can resume at any node.
 Rule 2: the stream's offset is saved with the state, so that a restarted node continues counting
 correctly. The last bytes are saved too, for replicas that were slightly behind.
 
-Rule 3: at each heartbeat (a PING in the stream), every node compares its stream's checksum with the
-proposer's. A stream that differs must not be served.
+Rule 3: at each heartbeat (a PING in the stream), every node compares its stream's checksum with
+that of the node that proposed the heartbeat. A node whose stream differs must not send it to
+replicas.
 
 ``kvstore/feeds/psync/stream_writer.py`` writes the stream, and the threads that serve replicas read
 it.
@@ -21,8 +22,9 @@ from bisect import bisect_right
 from typing import Final, NamedTuple
 from zlib import crc32
 
-# This system key exists while there is a stream. It holds the stream's id. Each heartbeat updates
-# it with the offset and checksum that the stream had at the previous heartbeat.
+# This system key exists while there is a replication stream for Redis replicas, and holds the
+# stream's id. To put a heartbeat (a PING) into the stream, a node writes the key again. It then
+# adds its own offset and checksum as of the previous heartbeat, for the other nodes to compare.
 REPLICA_STREAM: Final = b"replica stream"
 
 PING: Final = b"*1\r\n$4\r\nPING\r\n"
@@ -32,7 +34,8 @@ BLOCK_BYTES: Final = 64 * 1024
 BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 SAVED_BYTES_MAX: Final = 1024 * 1024
-# These two limits are also capped at 1/16 and 1/4 of --max-memory.
+# Under --max-memory, the backlog is capped at 1/16 of that limit, and the data kept for a lagging
+# replica at 1/4.
 _BACKLOG_SHARE: Final = 16
 _PENDING_SHARE: Final = 4
 
@@ -49,7 +52,7 @@ class SavedStream(NamedTuple):
 
     stream_id: bytes
     end: StreamOffsetChecksum
-    beat: StreamOffsetChecksum  # the position just before the last heartbeat
+    beat: StreamOffsetChecksum  # the offset and checksum just before the stream's last PING
     tail: bytes  # the last bytes
 
 
@@ -85,7 +88,7 @@ class ReplicaStream:
         return stream
 
     def save(self) -> SavedStream:
-        """The stream's current position and tail, to be saved with the state."""
+        """Return the stream's offset, checksum and last bytes, to be saved with the state."""
         with self._lock:
             start = max(self._end.offset - SAVED_BYTES_MAX, self._backlog_start_offset)
             return SavedStream(self.id, self._end, self._beat, self._read(start, SAVED_BYTES_MAX))
@@ -109,9 +112,10 @@ class ReplicaStream:
 
     @property
     def mark_before_last_heartbeat(self) -> StreamOffsetChecksum:
-        """The offset and checksum just before the last heartbeat.
+        """The stream's offset and checksum just before its last heartbeat (a PING).
 
-        Each heartbeat makes a new object, so callers can detect a heartbeat by identity.
+        Each heartbeat stores a new object here, so callers can use ``is`` to detect a new
+        heartbeat.
         """
         return self._beat
 
@@ -127,10 +131,10 @@ class ReplicaStream:
                 self._close_block()
 
     def append_heartbeat(self, mark: StreamOffsetChecksum | None) -> None:
-        """Append a PING, and check this stream against the stream of the node that proposed it.
+        """Append a PING, and check that this node's stream equals that of the PING's proposer.
 
-        ``mark`` is that node's offset and checksum at the previous heartbeat. If this node's
-        differ, the stream becomes invalid.
+        ``mark`` is the proposer's offset and checksum just before the previous PING. If this node
+        had another offset or checksum there, its stream is marked as invalid.
         """
         self.is_invalid |= mark is not None and mark != self._beat
         self._beat = self._end
@@ -194,11 +198,11 @@ class ReplicaStream:
 
 
 def updated_stream(stream: ReplicaStream | None, text: bytes) -> ReplicaStream | None:
-    """Return the stream after its system key was set to ``text``.
+    """Apply a write of ``text`` to the system key REPLICA_STREAM, and return the resulting stream.
 
-    An empty text ends the stream, and an id alone begins a new one. An id with an offset and a
-    checksum is a heartbeat. A node that has no stream ignores heartbeats, because it does not know
-    the current offset.
+    An empty text ends the stream, and "id" begins a new one. "id offset checksum" appends a
+    heartbeat (a PING). A node that has no stream ignores heartbeats: it can't join a stream midway,
+    because it does not know the current offset.
     """
     stream_id, *mark = text.split() or [b""]
     if mark and stream is not None:

@@ -61,8 +61,8 @@ SESSION_TTL_MS: Final = 3_600_000
 # Over either limit, the least recently used session is closed.
 SESSIONS_MAX: Final = 10_000
 SESSIONS_BYTES_MAX: Final = 64 * 1024 * 1024
-# Limits for one session: how far a serial may be ahead of the first unanswered one, and the total
-# size of the cached answers, including their overhead.
+# Limits for one session. SERIALS_MAX limits how many writes a client may be ahead of the oldest one
+# whose reply it still lacks. ANSWERS_BYTES_MAX limits the memory of the cached replies.
 SERIALS_MAX: Final = 4096
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
 # The memory that a session and an answer use in addition to the answer's bytes. These numbers are
@@ -107,8 +107,9 @@ class ClientSession:
         self, session_id: int, opened_position: int, opened_ms: int, *, keeps_digests: bool
     ) -> None:
         self.id = session_id
-        # Whether answers include a revision and a digest of their command. This is False at cluster
-        # level 1, where the session id is the log position at which the session was opened.
+        # Whether each cached reply is stored with the write's revision, and with a checksum of the
+        # command that reveals a reused serial. False only at cluster level 1, which has an older
+        # format.
         self.keeps_digests = keeps_digests
         self.hash = crc32(_pack_session(session_id, opened_ms))
         self.opened_position = opened_position  # the log position of the SESSION OPEN
@@ -117,7 +118,7 @@ class ClientSession:
         self.first_unanswered = 1
         self.last_serial = 0  # the highest serial that was executed
         self.answers: dict[int, bytes] = {}  # by serial, in the order of the log
-        # The total size of the answers, and the sum of their CRCs.
+        # The total size of the cached replies, and the sum of their CRCs for the state hash.
         self.answers_bytes = 0
         self.answers_hash = 0
 
@@ -238,11 +239,13 @@ class ClientSessions:
     """The session table, in order of last use."""
 
     def __init__(self) -> None:
-        # Whether answers include a digest of their command. True from cluster level 4 on. It
-        # changes only while there are no sessions.
+        # Whether new sessions store a checksum of each command with its reply, to detect a serial
+        # that is reused for another command. True from cluster level 4 on. It changes only while
+        # there are no sessions.
         self.keep_digests = False
-        # Whether list replies are cached whatever their size. Clusters below level 6 do that,
-        # because only transactions have list replies there.
+        # Whether a reply that is a list is cached even if it exceeds ANSWERS_BYTES_MAX. Nodes below
+        # cluster level 6 do that, and all nodes must cache the same replies. At those levels, the
+        # only write that returns a list is EXEC.
         self.keep_long_lists = True
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0
@@ -374,7 +377,7 @@ class ClientSessions:
 
     @property
     def rows_bytes(self) -> int:
-        """The memory of these sessions and of the batch sessions."""
+        """The memory used by all sessions, including the batch sessions in ``batches``."""
         return self.memory_bytes + self.batches.memory_bytes
 
     def _touch(self, session: ClientSession) -> None:

@@ -21,15 +21,18 @@ from kvstore.data.engine.value_types import Value
 
 # The prefix of a user's ACL rules (``kvstore/access/users.py``).
 USER: Final = b"user "
-# The prefix of a user's line in a file, as it was last applied (``kvstore/access/file_users.py``).
+# This prefix, followed by a user's name, holds that user's line of an ACL file as it was last
+# imported. It shows whether the file was edited since (``kvstore/access/file_users.py``).
 FILE_USER: Final = b"file user "
-# The rules that the ``default`` user had when the cluster reached PASSWORD_SOURCES_LEVEL. It is set
-# only if commands had changed users before then (``kvstore/access/copied_passwords.py``).
+# The rules that the ``default`` user had when the cluster was upgraded to PASSWORD_SOURCES_LEVEL.
+# Older versions may have copied a node's own passwords into them
+# (``kvstore/access/copied_passwords.py``). Unset if no user had changed since the bootstrap.
 OLD_DEFAULT_USER: Final = b"old default user"
-# From ACL_REVISION_LEVEL on, this key is rewritten whenever a user changes. So its version is the
-# ACL revision.
+# This key is rewritten whenever an ACL user changes, from ACL_REVISION_LEVEL on. Its value does not
+# matter. Its version tells at which revision a user last changed.
 ACL_REVISION: Final = b"acl revision"
-# Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
+# Set once members must prove to each other that they know the cluster's shared secret
+# (``raft/transport/peer_auth.py``).
 PEER_AUTH_REQUIRED: Final = b"proofs needed"
 # All function libraries (``kvstore/state/function_libraries.py``).
 LIBRARIES: Final = b"libraries"
@@ -37,7 +40,8 @@ LIBRARIES: Final = b"libraries"
 SCRIPT: Final = b"script "
 # Changes with each SCRIPT FLUSH.
 SCRIPTS_FLUSHED: Final = b"scripts flushed"
-# Set once a client has used the change feed. From then on, all nodes keep the recent changes.
+# Set once any client has used FOLLOW, which streams the changes of keys. From then on, all nodes
+# keep a history of recent changes, so that such a client can resume at any of them.
 CHANGES_KEPT: Final = b"changes kept"
 # The number of databases, if more than DATABASES. It never decreases.
 DATABASE_COUNT: Final = b"databases"
@@ -53,7 +57,10 @@ DELIVERY: Final = b"delivery "
 
 
 class SystemKeyspace(Keyspace):
-    """The system keys. They have neither blocks nor expiries, and emit no keyspace events."""
+    """The keyspace for the cluster's own metadata, such as ACL users.
+
+    Its keys never expire and emit no keyspace events. Large values are not split into blocks.
+    """
 
     def __init__(
         self, context: ExecutionContext, databases: Databases[Keyspace], blocks: Blocks
@@ -97,10 +104,10 @@ class SystemKeyspace(Keyspace):
         return True
 
     def set_keeping_revision(self, name: bytes, text: bytes) -> None:
-        """Set a key, or delete it if ``text`` is empty, without advancing the revision.
+        """Set a key, or delete it if ``text`` is empty, without advancing the store's revision.
 
-        A new revision would force any running script to start again. That is not needed, because no
-        key that a script can read has changed.
+        A script's writes are accepted only if the revision is still the one that the script read.
+        Scripts can't read system keys, so advancing it here would make them run again for nothing.
         """
         revision = self.context.revision
         if text:

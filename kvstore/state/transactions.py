@@ -4,11 +4,12 @@ A transaction is a single command in the log, which makes it atomic:
 
     EXEC read_version  count (database key version)*  (argc command)*
 
-The read version identifies the state from which scripts computed the commands; "" matches any
-state. The count is the number of watched keys, which must still have the given versions (0 means
-that the key must not exist). Each queued command is preceded by its argument count, and has its
-envelope encoded as arguments (``kvstore/state/entry_payload.py``). A queued command may itself be
-an EXEC, which is how the writes of several scripts are combined.
+If the commands are the writes of a script, the read version identifies the state that the script
+ran on, and the EXEC does nothing on any other state. Otherwise it is "". The count is the number of
+watched keys, which must still have the given versions (0 means that the key must not exist). Each
+queued command is preceded by its argument count, and names its database and session in prefix
+arguments such as ``IN 3`` (``kvstore/state/entry_payload.py``). A queued command may itself be an
+EXEC, which is how the writes of several scripts are combined.
 
 This module does no I/O. ``kvstore/execution/multi.py`` proposes an EXEC, and
 ``kvstore/state/store.py`` executes it.
@@ -125,7 +126,8 @@ class ReadVersion(NamedTuple):
     """The version of the state that a script read. Its writes are valid only on that state."""
 
     revision: int
-    # The time is part of the version, because a key can expire while the revision stays the same.
+    # The time at which the script ran. It is needed too, because a key can expire while the
+    # revision stays the same.
     now_ms: int
 
 
@@ -183,8 +185,9 @@ def decode_exec(argv: Argv) -> LoggedExec:
     if argv[2] != b"0":
         at += 3 * int(argv[2])
         watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
-    # Reuse the commands that this node encoded, unless one still begins with an envelope prefix.
-    # Other nodes split that prefix off when they decode, so this node must do the same.
+    # If this node built the EXEC, it still has the list of commands and can skip decoding. But not
+    # if a command begins with IN, TAG or SESSION: decoding strips such a prefix, and this node must
+    # end up with the same commands as the nodes that decode.
     if type(argv) is _EncodedExec and ENVELOPE_PREFIXES.isdisjoint(
         [command[0].upper() for _, command in argv.commands]
     ):

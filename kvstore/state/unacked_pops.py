@@ -14,6 +14,9 @@ keeps an *undo record* for each delivery, so that the element can be put back if
                                  the client disconnected before it got the reply to its ACK: undo
                                  the pop, unless the client has retried at another node
 
+The commands with ONCE come from clients that send their requests in numbered, retryable batches
+(``kvstore/state/batch_sessions.py``). They identify a pop by its session and batch.
+
 A delivery's name starts with the member and the process to which the client is connected. If that
 process is gone, the primary requeues its deliveries. ``kvstore/feeds/blocking/pop_acks.py``
 proposes these commands, and ``UnackedPopTable`` applies them, under the store lock.
@@ -54,12 +57,15 @@ def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
 
 
 def batch_suffix(session: int, batch: int) -> bytes:
-    """Return the suffix that ties a delivery's name to one batch of a batch session."""
+    """Return the suffix for a pop's name that says in which session and batch the client sent it.
+
+    ONCE ACK and ONCE NACK name only those two numbers, and find the pop by this suffix.
+    """
     return b":%d:%d" % (session, batch)
 
 
 def batch_of_delivery(name: bytes) -> tuple[int, int] | None:
-    """The session and batch in a delivery's name, if it has a ``batch_suffix``."""
+    """Parse the session and batch number from a pop's name; None if it has no ``batch_suffix``."""
     _, *numbers = name.rpartition(b" ")[2].split(b":")
     return (int(numbers[0]), int(numbers[1])) if numbers else None
 
@@ -81,7 +87,7 @@ def decode_pop_undo_record(text: bytes) -> tuple[int, Argv]:
 
 
 class _Store(Protocol):
-    """The part of the store that ``UnackedPopTable`` uses."""
+    """The attributes of ``KeyValueStore`` that ``UnackedPopTable`` uses."""
 
     applied_index: int
     context: ExecutionContext
@@ -94,7 +100,7 @@ class UnackedPopTable:
     """The unacknowledged pops of a store. Each is a system key that holds its undo record."""
 
     def __init__(self, store: _Store, system: SystemKeyspace, memory_guard: MemoryGuard) -> None:
-        # A weak reference, because a cycle would keep a replaced store in memory.
+        # A weak reference. A cycle would keep the store in memory after a snapshot has replaced it.
         self._store: _Store = proxy(store)
         self._context = store.context
         self._batches = store.sessions.batches
@@ -132,7 +138,7 @@ class UnackedPopTable:
         return reply
 
     def _apply_unread(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNREAD: record a pop as unacknowledged."""
+        """UNREAD: record a pop that its client has not confirmed yet, and how to undo it."""
         name, undo = argv[1], argv[2:]
         self._system.set_keeping_revision(
             DELIVERY + name, encode_pop_undo_record(keys.number, undo)
@@ -153,7 +159,10 @@ class UnackedPopTable:
         return OK
 
     def _apply_once(self, keys: Keyspace, argv: Argv) -> Reply:
-        """Apply ONCE ACK or ONCE NACK. An ACK returns 0 if the batch's pop was already undone."""
+        """Apply ONCE ACK, which confirms a blocking pop, or ONCE NACK, which puts its element back.
+
+        An ACK returns 0 if it comes too late, because the element was put back already.
+        """
         validate(argv)
         if argv[1].upper() == b"ACK":
             return self._settle_pop(keys, int(argv[2]), int(argv[3]))
@@ -162,20 +171,21 @@ class UnackedPopTable:
         raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNACK: undo a pop whose client disconnected before it got the reply to its ACK.
+        """UNACK: put a popped element back, because its client disconnected during ONCE ACK.
 
-        It does not matter whether the ACK was applied. The session's kept reply to the ACK becomes
-        0, so a client that retries learns that the element was put back. It is 1 if the pop can't
-        be undone.
+        A client uses an element only after it has the reply to its ACK, so the element is put back
+        even if the ACK was applied. The reply that a retry of the ACK will get is set to 0, which
+        tells the client to pop again. It is set to 1 if the element could not be put back.
         """
         session, batch, attempt, pop_batch = map(int, argv[1:5])
         batches, now_ms = self._batches, self._context.now_ms
-        # UNACK acts as the command at position 1 of the ACK's batch. So it runs only once, and not
-        # at all after a newer attempt has fenced this one.
+        # Treat UNACK as a second command in the batch that holds the ACK. The session then refuses
+        # it if it has run before, or if the client has already retried that batch at another node.
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
-        # Put the element back now, not by a later REQUEUE. A client that gets 0 pops again at once,
-        # and would otherwise get the next element before this one.
+        # Put the element back in this same command. A client whose retried ACK returns 0 pops again
+        # at once. If the element came back only later, the client would get the next one out of
+        # order.
         if self._settle_pop(keys, session, pop_batch):
             self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
@@ -185,7 +195,7 @@ class UnackedPopTable:
         return 1
 
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
-        """REQUEUE: undo a pop. Returns 0 if it was already undone or acknowledged."""
+        """REQUEUE: put a popped element back. Returns 0 if already put back or acknowledged."""
         if argv[1] not in self.names:
             return 0
         self._requeue_delivery(keys, argv[1])
@@ -202,7 +212,10 @@ class UnackedPopTable:
         return [*self._by_batch.get((session, batch), ())]
 
     def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Acknowledge a batch's pop. Returns 1 if the pop stays in effect, and 0 if it was undone."""
+        """Mark the blocking pop in this batch as received by its client.
+
+        Returns 1, or 0 if it is too late because the element was put back already.
+        """
         batches, names = self._batches, self._deliveries_of(session, batch)
         if not names:
             return int(batches.is_pop_settled(session, batch))
@@ -210,14 +223,19 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", *names])
         batches.set_settled_pop(session, batch)
         if record and self._context.level >= NACK_LEVEL:
-            # Use the limit from the log entry, not this node's setting, so that all nodes agree.
+            # Derive the size limit for undo records from the memory limit in the log entry. This
+            # node's own --max-memory may differ from the others', and all must keep the same
+            # records.
             limit = self._memory_guard.bytes_max
             bytes_max = kept_replies_bytes_max(limit) if limit else None
             batches.keep_undo_record(session, record, self._context.now_ms, bytes_max=bytes_max)
         return 1
 
     def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Put back the element of a batch's pop, even if it was acknowledged. Returns 1 on success."""
+        """Put back the element that was popped in this batch, even if the pop was acknowledged.
+
+        Returns 1 if the element was put back, and 0 otherwise.
+        """
         if names := self._deliveries_of(session, batch):
             return int(self._requeue_delivery(keys, names[-1]))
         record = self._batches.undo_record(session, batch)
@@ -226,22 +244,26 @@ class UnackedPopTable:
         )
 
     def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
-        """Undo an acknowledged pop, and return whether that was possible.
+        """Put back the element of an acknowledged pop, and return whether that was possible.
 
-        The undo record is discarded either way, so a later ONCE NACK does nothing.
+        The session's undo record is discarded either way, so a later ONCE NACK does nothing.
         """
         is_undone = self._undo_pop(database, undo)
         self._batches.set_settled_pop(session, 0 if is_undone else batch)
         return is_undone
 
     def _requeue_delivery(self, keys: Keyspace, name: bytes) -> bool:
-        """End a delivery, and undo its pop. Returns whether that was possible."""
+        """Put back the element of an unacknowledged pop, and stop tracking that pop.
+
+        Returns whether the element could be put back.
+        """
         text = self._system.text_of(DELIVERY + name)
         assert text is not None
         self._apply_delivered(keys, [b"DELIVERED", name])
         is_undone = self._undo_pop(*decode_pop_undo_record(text))
         if not is_undone and (batch := batch_of_delivery(name)):
-            # The pop stays in effect, so a retry of the batch must not pop another element.
+            # The element could not be put back, so mark the pop as final. The client's ONCE ACK
+            # then returns 1, and the client uses the element instead of popping another.
             self._batches.set_settled_pop(*batch)
         return is_undone
 

@@ -1,15 +1,16 @@
 """Observers: the only way in which a node's subsystems learn what the log has changed.
 
-Rule 1: an observer is notified of each command of a write, and then once of the write's end. There
-is no "begin" notification, so none can be left without its end. Reads never reach an observer.
+Rule 1: a *write* is one command or a whole transaction. An observer is notified of each of its
+commands, and then once of its end. There is no "begin" notification, so an error can't leave a
+"begin" without its "end". Reads never reach an observer.
 
 Rule 2: after each call of ``apply``, the *subscribed* observers get one ``AppliedChanges`` record,
-which lists the changes other than to keys. An observer stays subscribed while it has a client. It
-subscribes before it reads the state or proposes a write, so that it misses no entry. An observer of
-writes is always subscribed.
+with keyspace events, script results and the like. An observer subscribes only while it has clients
+to serve, so that an idle one costs nothing. It subscribes before it reads the state or proposes a
+write, so that it misses no entry. An observer of writes is always subscribed.
 
-Rule 3: a record of a rare event, such as a snapshot, a new term or a changed system key, goes to
-all observers. The hooks for the changed system keys are called first.
+Rule 3: after a rare event, such as a snapshot, a new term or a changed system key, that record goes
+to all observers, subscribed or not. The hooks for the changed system keys are called first.
 
 Rule 4: observers are notified in the order in which they were added, not in which they subscribed.
 
@@ -41,14 +42,19 @@ class ScriptResult(NamedTuple):
 
     name: bytes
     replies: Sequence[bytes]
-    entry_index: int  # the log index of the request's REPLY or ANSWER
+    entry_index: int  # the index of the log entry that carried this result
     has_written: bool = False
-    # The commands that the scripts called, encoded by ``kvstore/scripts/call_observer.py``.
+    # The Redis commands that the scripts called, for statistics and MONITOR.
+    # ``kvstore/scripts/call_observer.py`` encodes them.
     calls: bytes = b""
 
 
 class AppliedChanges:
-    """The changes, other than to keys, from one call of ``apply`` or from installing a snapshot."""
+    """What happened while some log entries were applied or a snapshot was installed.
+
+    It has keyspace events, script results, changed system keys and the term. The writes themselves
+    are reported separately, through ``ApplyObserver.on_command``.
+    """
 
     __slots__ = (
         "_entry_starts",
@@ -64,7 +70,8 @@ class AppliedChanges:
 
     def __init__(self, *, is_snapshot: bool = False) -> None:
         self.is_snapshot = is_snapshot  # after a snapshot, anything may have changed
-        # The term of the last applied entry. No entry of an earlier term can be applied after it.
+        # The term of the last applied entry. A proposal from an earlier term that has not been
+        # applied by now never will be.
         self.term = 0
         self.is_new_term = False
         self.system_keys: list[bytes] = []  # the names of the system keys that were set or deleted
@@ -79,19 +86,22 @@ class AppliedChanges:
 
     @property
     def has_rare_news(self) -> bool:
-        """Whether these changes must go to all observers, including those that are not subscribed."""
+        """Whether something rare happened, such as a snapshot or a new term.
+
+        All observers must then be notified, even those that have unsubscribed for lack of clients.
+        """
         return bool(
             self.is_snapshot or self.is_new_term or self.system_keys or self.has_script_requests
         )
 
     def track(self, entries: Iterable[Entry]) -> Iterator[Entry]:
-        """Yield the entries to apply, and note which events belong to each."""
+        """Yield the entries to apply, and note which keyspace events each of them causes."""
         for entry in entries:
             self._entry_starts.append((entry.index, len(self.events)))
             yield entry
 
     def events_by_entry(self) -> Iterator[tuple[int, Sequence[KeyspaceEvent]]]:
-        """Yield each entry's index with its events."""
+        """Yield each applied entry's log index, with the keyspace events that the entry caused."""
         for (index, start), (_, end) in pairwise([*self._entry_starts, (0, len(self.events))]):
             yield index, self.events[start:end]
 
@@ -119,10 +129,10 @@ class ApplyObserver:
         return False
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
-        """Handle log entry ``index``, which set these keys in database 0.
+        """Handle log entry ``index``, which consists only of plain SETs in database 0.
 
-        ``revision`` is the revision after the last SET. Each SET is a complete write, so no
-        ``on_write_end`` follows.
+        ``revision`` is the store's revision after the last SET. ``on_command`` and ``on_write_end``
+        are not called for these SETs.
         """
 
     def on_command(
@@ -137,15 +147,18 @@ class ApplyObserver:
         """Handle the end of an atomic write, which consists of all commands since the last call."""
 
     def on_state_replaced(self) -> None:
-        """Start over, because the state no longer follows from the notifications so far.
+        """Discard all that was derived from earlier notifications, because changes were missed.
 
-        There are three causes. A snapshot from another node was installed, which may skip entries.
-        Or a backup was restored, which loses the later writes and makes the revision jump ahead. Or
-        this observer raised an exception, and so has missed notifications.
+        This is called in three cases: a snapshot from another node was installed, a backup was
+        restored, or this observer raised an exception. A restore also loses the writes after the
+        backup, and makes the revision jump ahead.
         """
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Handle applied entries. The store lock is free, and the writers have no replies yet."""
+        """Handle the changes of the entries that were just applied.
+
+        This is called without the store lock, and before the clients that wrote get their replies.
+        """
 
 
 class SystemKeyHooks:
@@ -159,7 +172,10 @@ class SystemKeyHooks:
         self._hooks.append((hook, prefixes))
 
     def dispatch(self, changes: AppliedChanges) -> None:
-        """Call each hook that these changes affect, once, in the order of registration."""
+        """Call each hook whose system keys have changed, or all hooks after a snapshot.
+
+        Each is called once, in the order of registration.
+        """
         for hook, prefixes in self._hooks:
             if changes.is_snapshot or any(key.startswith(prefixes) for key in changes.system_keys):
                 try:

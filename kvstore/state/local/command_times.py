@@ -9,8 +9,9 @@ from typing import Final
 from kvstore.commands.registry import command_name
 
 MEAN_WEIGHT: Final = 1 / 32  # the weight of the newest call in a moving average
-# An average above LONG_MEAN_S adapts faster. A single slow call may have caused it, and a high
-# average throttles later calls of the command.
+# If a command's average time is above LONG_MEAN_S, its newest call gets this higher weight. A high
+# average makes the fair queue delay the command, so it must fall quickly if one slow call caused
+# it.
 LONG_MEAN_S, LONG_MEAN_WEIGHT = 0.002, 1 / 4
 # An average is dropped when its command has not been called for this long, or for twice the average
 # if that is longer.
@@ -31,7 +32,8 @@ class CommandTimes:
         self.counts_applied = True
         # The moving average time of each write command and script. Secondaries keep it too.
         self.means_s: dict[bytes, float] = {}
-        # When ``expire_means`` first saw each (name, average) pair of ``means_s``.
+        # Since when each command's average has been unchanged, keyed by (name, average).
+        # ``expire_means`` takes an unchanged average to mean that the command was not called.
         self._unchanged_since_s: dict[tuple[bytes, float], float] = {}
 
     def update_mean(self, name: bytes, took_s: float) -> None:
@@ -40,7 +42,10 @@ class CommandTimes:
         self.means_s[name] = mean_s + (took_s - mean_s) * weight
 
     def expire_means(self, now_s: float) -> None:
-        """Drop averages that are no longer updated, such as for scripts on a former primary."""
+        """Drop the average time of each command that has not been called for a while.
+
+        For example, a node that is no longer the primary stops running most scripts.
+        """
         previous, self._unchanged_since_s = self._unchanged_since_s, {}
         for name, mean_s in self.means_s.copy().items():
             since_s = self._unchanged_since_s[name, mean_s] = previous.get((name, mean_s), now_s)

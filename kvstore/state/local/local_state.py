@@ -1,8 +1,8 @@
 """``LocalState``: the state that belongs to one node, and is neither replicated nor saved.
 
 Rule: the store holds only replicated state, and refers to the node's ``LocalState`` for the rest.
-When a snapshot replaces the store, the new store gets the same ``LocalState``. So no field has to
-be copied over, and none can be forgotten.
+When a snapshot replaces the store, the new store gets the same ``LocalState``. So the node's
+observers and caches need not be copied over one by one, where it would be easy to forget one.
 
 ``tests/kvstore/state/test_round_trip.py`` fails if a field of the store does not survive a restart.
 """
@@ -38,17 +38,22 @@ class LocalState(LocalKeyState):
         self.write_observers: Sequence[ApplyObserver] = ()  # the observers that want writes
         self._lock = threading.Lock()  # guards changes to _subscribed and subscribers
         self._subscribed: set[ApplyObserver] = set()
-        # The subscribed observers and the write observers, in the order of ``observers``.
+        # The observers whose ``on_applied`` is called after every apply: those that have
+        # subscribed, and all of ``write_observers``. They are in the same order as in
+        # ``observers``.
         self.subscribers: Sequence[ApplyObserver] = ()
         self.system_key_hooks = SystemKeyHooks()
         # The keys that the current command has modified. Filled only if there are write observers.
         self.touched = ModifiedKeys()
-        self.changes = AppliedChanges()  # collects changes until the observers get them
+        # Collects keyspace events, script results and the like while entries are applied. They are
+        # passed to the observers afterwards.
+        self.changes = AppliedChanges()
         self.event_classes = ""  # the value of notify-keyspace-events
         self.slow_log = SlowLog()
         # The command whose result ``apply_steps`` has just yielded.
         self.applied_command: Argv = ()
-        # The budget for the replies that batch sessions keep. --max-memory lowers it.
+        # The size limit for the replies that are stored for retries of ``ONCE BATCH``. It is
+        # derived from --max-memory.
         self.kept_replies_bytes_max = math.inf
         # The entries that this node has proposed, in decoded form. ``decoded_writes`` has results
         # of ``decode_payload``, keyed by the payload. ``decoded_sets`` has parsed fast-path SETs,
@@ -79,7 +84,10 @@ class LocalState(LocalKeyState):
         self.subscribers = [each for each in self.observers if each in subscribed]
 
     def notify_applied(self, changes: AppliedChanges) -> None:
-        """Pass the changes to the hooks and observers that need them. Don't hold the store lock."""
+        """Call the hooks for changed system keys, and then the observers' ``on_applied``.
+
+        The caller must not hold the store lock.
+        """
         if changes.has_rare_news:
             # The hooks come first, so that a client that has just lost a permission gets nothing
             # more from an observer.
@@ -98,6 +106,6 @@ class LocalState(LocalKeyState):
         touched.clear()
 
     def take_changes(self) -> AppliedChanges:
-        """Return the record of changes, and begin a new one."""
+        """Return the ``AppliedChanges`` collected so far, and start collecting into a new one."""
         changes, self.changes = self.changes, AppliedChanges()
         return changes

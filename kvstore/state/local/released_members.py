@@ -20,7 +20,7 @@ from kvstore.state.local.slow_log import SlowLog
 
 
 class ReleasedMembers(ABC):
-    """A base class of ``KeyValueStore`` that keeps programs for 0.7.0 working."""
+    """A base class of ``KeyValueStore`` with the attributes that programs for version 0.7.0 use."""
 
     local: LocalState
     stream: Any
@@ -59,7 +59,10 @@ class ReleasedMembers(ABC):
         self.set_observers([each for each in self.observers if each is not observer])
 
     def set_change_keeper(self, keeper: Any) -> None:
-        """Add ``keeper`` to the observers as soon as a client has used the change feed."""
+        """Register an observer that records changes for the FOLLOW command.
+
+        It joins ``observers`` only once some client has used FOLLOW.
+        """
         self.change_keeper = keeper
         self.set_observers(self.observers)
 

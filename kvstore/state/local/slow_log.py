@@ -21,16 +21,19 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.local.command_times import CommandTimes
 from raft.util.clock import REAL_CLOCK
 
-# The most arguments that an entry shows. As in Redis, the last one says how many were left out.
+# The most arguments that a slow log entry shows. As in Redis, if a command has more, the last one
+# shown is replaced by a note of how many were left out.
 SLOW_ARGS_MAX: Final = 32
 SLOW_ARG_BYTES_MAX: Final = 128
-# A write's client is known only when the reply is sent, soon after the write was applied. At most
-# this many slow writes wait for their client to be filled in, for at most this many log entries.
+# A slow write is recorded when it is applied, but its client is known only when the reply is sent.
+# At most UNCLAIMED_MAX slow writes wait for their client to be filled in. They stop waiting after
+# UNCLAIMED_ENTRIES_MAX further entries of the Raft log.
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
-# These commands are not recorded under their own names. Transactions and scripts are recorded by
-# the commands that they run, and VERSION is recorded as WATCH.
+# These commands never appear in the slow log. For a transaction (EXEC) or a script's result
+# (ANSWER, REPLY), the commands that it ran appear instead. VERSION is internal, and appears as the
+# WATCH that caused it.
 _RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"REPLY", b"VERSION"))
 # How many arguments of these internal commands may be shown. The others hold password hashes, or
 # data in an internal format.
@@ -81,8 +84,9 @@ class SlowLog:
         self.clock = REAL_CLOCK  # in a node, ``StoreMachine`` sets its own
         self.entries: deque[SlowLogEntry] = deque(maxlen=128)  # the newest last
         self.slower_than_s = 0.01  # the threshold; infinity turns the slow log off
-        # The latest slow writes from the Raft log, whose clients ``attribute_to_clients`` may still
-        # fill in. Most stay without one, because their clients are connected to other nodes.
+        # The latest slow writes from the Raft log. They are recorded without a client, which
+        # ``attribute_to_clients`` may fill in later. Most never get a client, because it is
+        # connected to another node.
         self.unclaimed: deque[SlowLogEntry] = deque(maxlen=UNCLAIMED_MAX)
         self._lock = threading.Lock()  # guards entries, unclaimed and _last_id
         self._last_id = 0
@@ -107,7 +111,7 @@ class SlowLog:
         *,
         index: int = 0,
     ) -> None:
-        """Record one slow log entry for commands that were timed together. It shows the first one.
+        """Add one slow log entry for commands that were timed together, showing the first command.
 
         ``index`` is their index in the Raft log, or 0 if they don't come from the log.
         """
@@ -130,9 +134,10 @@ class SlowLog:
     def attribute_to_clients(
         self, last_index: int, done: Iterable[tuple[Iterable[Argv], str, bytes]]
     ) -> None:
-        """Fill in the client of recent slow writes, up to the log entry ``last_index``.
+        """Fill in the client of recent slow writes, by matching them with commands just answered.
 
-        Each item of ``done`` has one client's commands, its address and its name.
+        Each item of ``done`` has one client's commands, its address and its name. Only writes up to
+        Raft log index ``last_index`` are considered.
         """
         with self._lock:
             while self.unclaimed and self.unclaimed[0].index <= last_index - UNCLAIMED_ENTRIES_MAX:
