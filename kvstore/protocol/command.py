@@ -30,8 +30,10 @@ class Command(list[bytes]):
     __slots__ = ("keys", "options", "spec", "tag")
     spec: CommandSpec  # the command's entry in the command table
     keys: list[bytes]
-    options: Any  # the result of ``spec.parse``; for SESSION DO, the Command inside
-    tag: BatchTag | None  # set only if it was made from a ``TaggedArgv``
+    # The result of ``spec.parse``. For SESSION DO, which wraps another command, this is that
+    # Command.
+    options: Any
+    tag: BatchTag | None  # copied from a ``TaggedArgv``; unset for other requests
 
 
 def options_of(argv: Argv, parse: Callable[[Argv], _Options]) -> _Options:

@@ -39,7 +39,8 @@ class ErrorKind(Enum):
     WITNESS_HAS_NO_DATA = r"this node is a witness"
     NODE_HAS_NO_PASSWORD = r"--password-file"
 
-    # A node answers with the usage of MEMBER if it is too old for one of the arguments.
+    # An old node that does not know an argument of the MEMBER command replies with the command's
+    # usage text, which contains these words.
     MEMBER_USAGE = r"MEMBER LIST"
 
     # Errors from the operating system or OpenSSL, for reports and logs that have kept only the

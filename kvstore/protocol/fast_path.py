@@ -68,7 +68,8 @@ class FastPathSets(FastPathCommands):
         self._names = names  # set here to save a call of ``super().__init__``
         self.keys = keys
         self.values = values
-        # The tag of the first SET, if these SETs are a whole batch of a batch session.
+        # If these SETs are one whole batch of a batch session (``ONCE BATCH``), this identifies the
+        # first of them for retries. The tags of the others follow from it.
         self.tag: BatchTag | None = None
 
     def __iter__(self) -> Iterator[list[bytes]]:
@@ -89,7 +90,7 @@ class FastPathSets(FastPathCommands):
 
     @classmethod
     def concat(cls, batches: Sequence[FastPathSets]) -> FastPathSets:
-        """Concatenate one or more batches."""
+        """Join one or more groups of SETs into a single group."""
         if len(batches) == 1:
             return batches[0]
         merged = cls(b"".join([batch.data for batch in batches]), [], [], [])
@@ -174,7 +175,11 @@ def _all_match(names: list[bytes], spellings: tuple[bytes, bytes]) -> bool:
 
 
 def _are_complete_requests(parts: list[bytes], step: int, argc: bytes) -> bool:
-    """Whether ``parts`` are complete requests of ``step`` parts, each with a 3-byte name."""
+    """Return whether a buffer holds only complete requests whose command name has three bytes.
+
+    ``parts`` is the buffer split at CRLF. Each request must begin with the array header ``argc``,
+    and take ``step`` parts.
+    """
     count, rest = divmod(len(parts), step)
     return (
         rest == 1

@@ -85,8 +85,9 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
 
         return find_literal
 
-    # Map each character class, as a table for ``bytes.translate``, to the offsets in bits at which
-    # it occurs in the segment.
+    # For each character or class in the segment, build a ``bytes.translate`` table that turns the
+    # bytes it matches into 1 and all others into 0. Map that table to the positions where the
+    # character occurs in the segment, times 8, because ``find`` uses them as bit shifts.
     offsets: dict[bytes, list[int]] = {}
     for number, char in enumerate(segment):
         if char != b".":
@@ -95,7 +96,11 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
             offsets.setdefault(table, []).append(8 * number)
 
     def find(text: bytes, at: int) -> int:
-        """Test all positions of a window at once, with one byte of a big integer for each."""
+        """Search the text in windows, and test all start positions of a window at once.
+
+        ``found`` is a big integer with one byte for each start position. Each character of the
+        segment clears the bytes of the positions at which it does not match.
+        """
         for begin in range(at, len(text) - len(segment) + 1, _WINDOW_BYTES):
             window = text[begin : begin + _WINDOW_BYTES + len(segment) - 1]
             found = (1 << 8 * (len(window) - len(segment) + 1)) - 1

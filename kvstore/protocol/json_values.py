@@ -144,8 +144,8 @@ def _parse(text: str, decoder: json.JSONDecoder) -> object:
 _LITERALS: Final = ("true", "false", "null")
 _DECIMAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)\.[0-9]+")
 _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
-# Matches the start of a JSON value. Most text fails this test, which is three times as fast as
-# trying to parse it.
+# Matches the start of a JSON value. It rules out most plain text, three times as fast as a failed
+# attempt to parse the text would.
 _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 

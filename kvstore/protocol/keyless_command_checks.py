@@ -22,7 +22,7 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.replies import Argv
 from kvstore.version import BATCH_SESSIONS_LEVEL, NACK_LEVEL
 
-# SESSION DO id serial first-unanswered; the command itself follows.
+# The number of arguments in ``SESSION DO id serial first-unanswered``. The wrapped command follows.
 SESSION_PREFIX_ARGS: Final = 5
 PROBE_TOKENS_MAX: Final = 10_000
 

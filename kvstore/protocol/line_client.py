@@ -20,10 +20,10 @@ _RECEIVE_BYTES: Final = 65536
 
 
 class LineClient:
-    """One request at a time on a connected socket, which the caller closes.
+    """Sends one request at a time on a connected socket, and reads the reply line by line.
 
-    The socket's timeout limits each reply as a whole. All methods raise OSError, and ValueError if
-    a reply is too long.
+    The caller closes the socket. The socket's timeout applies to each reply as a whole. All methods
+    may raise OSError, or ValueError if a reply is too long.
     """
 
     def __init__(self, sock: socket.socket, reply_bytes_max: int = REPLY_BYTES_MAX) -> None:

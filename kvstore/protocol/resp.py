@@ -139,8 +139,9 @@ class RequestScanner:
         """
         self.bytes_needed = 0
         at = 0
-        # Use the fast scanner, which splits the whole buffer, only once. Splitting the rest again
-        # after each long argument would take quadratic time.
+        # ``_scan_short_requests`` is fast, but needs the rest of the buffer split at CRLF, and
+        # stops at any unusual request. Use it only once per call, because splitting again after
+        # each such request would take quadratic time.
         may_split = len(buffer) <= min(_SPLIT_BYTES_MAX, self._request_bytes_max)
         while at < len(buffer):
             start = at
@@ -515,7 +516,10 @@ def _interleaved_columns(
 
 
 def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
-    """Encode ``items`` as the columns of a table, such as headers and values, with one per row."""
+    """Encode ``items`` column by column: for example, all their headers, then all their values.
+
+    Joining the n-th entry of every column gives the RESP encoding of the n-th item.
+    """
     if len(items) < BULK_ITEMS_MIN:  # too few to gain from columns
         return [_encode_each(items, protocol, slot)]
     if type(items[0]) is bytes:

@@ -17,8 +17,8 @@ class Subcommand:
     """A subcommand's usage, help text and flags.
 
     HELP leaves out a subcommand without a ``summary``. The arity includes the command's name, as in
-    ``CommandSpec``. Unless it is given, it follows from the usage: the words before the first
-    bracket are required.
+    ``CommandSpec``. If ``arity`` is not given, it is derived from ``usage``, in which the words
+    before the first bracket are the required ones.
 
     Flags:
 
