@@ -82,8 +82,9 @@ SENTINEL_CLIENT_USER: Final = with_rules(
         *(b"&[-+]odown", b"&+slave-reconf-done", b"&+replica-reconf-done"),
     ),
 )
-# redis-py sends this command when it connects. It does not exist here, and redis-py continues only
-# if it gets an "unknown subcommand" error instead of NOAUTH.
+# redis-py sends this command when it connects. This server does not have the command. redis-py
+# carries on after an "unknown subcommand" error, but not after NOAUTH, so the command is exempt
+# from the login check.
 REDIS_PY_PROBE_COMMAND: Final = "client|maint_notifications"
 
 _NO_PASSWORD_ERROR = (
@@ -273,11 +274,13 @@ def disabling_rules(commands: Iterable[str]) -> list[bytes]:
 
 
 def _with_early_line(user: User | None, line: User) -> User:
-    """Combine a replicated user with its line in this node's ACL file, which is not applied yet.
+    """Combine a replicated user with its definition (``line``) in this node's ACL file.
 
-    The line matters only if the stored user is missing or has no password. The result then has the
-    line's passwords. It also has the line's permissions if the stored user is missing, or may
-    change users and so could grant itself those permissions anyway.
+    The cluster has not imported that definition yet. It is ignored if the replicated user exists
+    and has a password. Otherwise the result has the passwords from the file.
+
+    The result also has the permissions from the file if the replicated user is missing. The same
+    holds if that user may run ACL SETUSER, because it could grant itself those permissions anyway.
     """
     if user is None:
         return line
@@ -308,11 +311,12 @@ class AccessControl:
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
-        # ``kvstore/watchdog/user_files.py`` sets the next two fields while this node's ACL file has
-        # lines that are not applied to the replicated users yet.
-        self.locked_names: frozenset[str] = frozenset()  # users that need a password on this node
-        # The unapplied lines that already count on this node, by user name. Only trusted clients
-        # can log in with them.
+        # This node's ACL file may define users that the cluster has not imported yet. Until the
+        # import, ``kvstore/watchdog/user_files.py`` sets the next two fields, so that this node is
+        # no more open than its file says.
+        self.locked_names: frozenset[str] = frozenset()  # users who can't log in without a password
+        # The users from the ACL file, by name, that this node accepts before the cluster has
+        # imported them. A client that protected mode would refuse can't log in as one of them.
         self.early_lines: Mapping[str, User] = {}
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
@@ -447,17 +451,21 @@ class AccessControl:
             log.warning(
                 "wrong password user=%s from=%s count=%d", shown, client.socket.origin, count
             )
-        if self._is_witness:  # a witness has no users, so another node may accept the login
+        # A witness (a member that votes but has no data) knows no users. Say so in the error,
+        # because another node may accept this login.
+        if self._is_witness:
             raise WrongPasswordError(UNKNOWN_AT_WITNESS)
         raise WrongPasswordError
 
     def on_users_changed(self, clients: Sequence[AclClient]) -> None:
-        """Refresh each client's user after an ACL change.
+        """Refresh each client's user after an ACL change, and disconnect clients that lost access.
 
-        A client is disconnected if its user was deleted, or may no longer use the client's
-        subscriptions. It is also disconnected if this node is still catching up with the log and
-        the change makes logins stricter. Such a change is older than the connection, so the client
-        may have got in only because the node lagged.
+        A client is disconnected if its user was deleted, or has lost the permission for one of the
+        client's subscriptions.
+
+        While this node is still catching up with the log, a client is also disconnected if its user
+        was disabled, lost a password or began to need one. That change was committed before the
+        client connected, so the login may have succeeded only because this node was behind.
         """
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
         is_replay = not (self._is_optional or self._has_caught_up())
@@ -523,7 +531,8 @@ class AccessControl:
                 None if may_ask and self.allows_anonymous_sentinel else self.unauthenticated_error()
             )
         denial = user.denial(spec, argv)
-        # the commands inside a batch get their own checks
+        # ONCE only wraps other commands so that they can be retried safely, so every logged-in user
+        # may send it. The wrapped commands are checked one by one.
         if denial is None or spec.name == "ONCE":
             return None
         if denial.option:

@@ -86,16 +86,19 @@ def read_acl_file(path: Path, *, may_be_empty: bool = False) -> list[AclLine]:
 
 
 def read_user_lines(settings: Settings, *, may_be_empty: bool = True) -> list[AclLine]:
-    """The users of ``--acl-file`` or of a redis.conf. Raises AclFileError."""
+    """Read the users from ``--acl-file``, or else from the ``user`` directives of a redis.conf.
+
+    Raises AclFileError.
+    """
     if settings.acl_file is not None:
         return read_acl_file(settings.acl_file, may_be_empty=may_be_empty)
     return _parse_directives(settings.redis.users)
 
 
 def read_first_users(settings: Settings) -> list[AclLine]:
-    """Read the users that this node is about to apply from its ACL file or redis.conf.
+    """Read the users in this node's ACL file or redis.conf, in order to import them.
 
-    Raises AclFileError unless at least one of them could log in and change users.
+    Raises AclFileError if the import would leave no user who can log in and run ACL SETUSER.
     """
     lines = read_user_lines(settings, may_be_empty=settings.redis.is_single_node)
     origins = [origin for origin, _ in settings.redis.users]
@@ -242,7 +245,7 @@ def _describe_wrong_rule(user: User, rules: Sequence[bytes]) -> str:
         why = "a comment needs a line of its own, and #HASH needs 64 hexadecimal digits"
     elif why == "Syntax error":
         why = "not an ACL rule. A password begins with >, and has no spaces or quotes around it"
-    # Show the rule only if it can't be part of a password. After a password with a space in it,
-    # even "-word" might be.
+    # Quote the wrong word only if it can't be part of a password. In ``>my -secret``, the word
+    # "-secret" looks like a rule, but may be the rest of a password that has a space in it.
     is_safe = rule[:1] in (b"+", b"-") and before[:1] in _PERMISSION_SIGNS
     return f"word {count + 2}{f' ({printable(rule)})' if is_safe else ''}: {why}"

@@ -105,9 +105,10 @@ _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
 
 
 def parse_rule(arg: bytes) -> str | None:
-    """Parse an argument that begins with + or - into a rule; None if it is about a module.
+    """Validate a rule such as ``+GET`` or ``-@admin``, and return it in lower case.
 
-    Raises BadRequestError.
+    Returns None if it names a command or category of a Redis module, because such rules are
+    dropped. Raises BadRequestError.
     """
     rule = decode_arg(arg.lower())
     target = rule[1:]

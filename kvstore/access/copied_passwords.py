@@ -1,9 +1,10 @@
 """Finds stored passwords of ``default`` that may be copies from a node's password file.
 
 In versions up to 0.9.0, ``ACL SETUSER default`` also stores the node's own passwords in the
-replicated user. Such a copy can't be told from a password that was set on purpose. So when the
-cluster reaches PASSWORD_SOURCES_LEVEL, the store saves that user's rules in ``OLD_DEFAULT_USER``.
-The passwords in those rules are *suspects* until they are removed, or a command sets them again.
+replicated user. Such a copy can't be told from a password that was set on purpose. So once all
+members run a newer version (cluster level PASSWORD_SOURCES_LEVEL), the store saves that user's
+rules under the system key ``OLD_DEFAULT_USER``. The passwords in those rules are *suspects* until
+they are removed, or a command sets them again.
 
 This module does no I/O. ``kvstore/watchdog/password_checks.py`` removes the suspects that are
 certainly copies, and reports the others.
@@ -23,7 +24,10 @@ _DEFAULT: Final = DEFAULT_USER.encode()
 
 
 def suspects(store: KeyValueStore) -> set[str]:
-    """Return the hashes of the passwords of ``default`` that may be copies from a password file."""
+    """Return the hashes of the stored passwords of ``default`` that may be unintended copies.
+
+    Versions up to 0.9.0 copy the passwords from a node's password file into the replicated user.
+    """
     stored = _hashes(store.system_value(USER + _DEFAULT))
     if store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:
         return stored & _hashes(store.system_value(OLD_DEFAULT_USER))

@@ -7,8 +7,8 @@ applied.
 Rule 1: a line counts as changed only if it differs from its record. So an unedited line never
 brings back a password that a command has removed.
 
-Rule 2: a user that was created at the cluster's bootstrap serves as its own record, until the user
-first changes.
+Rule 2: a user that was created at the cluster's bootstrap needs no record. Until that user first
+changes, its line is compared with the user itself.
 
 Rule 3: a user with neither a line nor a record is not managed by the file, and is left alone.
 
@@ -27,28 +27,30 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, USER
 
-# This prefix marks the record of a line that was seen but *held back*, not applied. A record that
-# consists of the prefix alone marks a removal that was held back.
+# For each user in an ACL file, the replicated state records the line that was last seen. This
+# prefix marks a recorded line that was deliberately not applied to the user. The prefix alone means
+# that the line was removed from the file, but the user was deliberately kept.
 HELD: Final = b"? "
 
 
 class LineChange(NamedTuple):
-    """A line that was added, edited or removed since it was last applied."""
+    """A user's line in an ACL file that was added, edited or removed since it was last applied."""
 
     name: str
     line: User | None  # the line in the file; None if it was removed
-    record: User | None  # the line as it was last applied; None if it is new
+    record: User | None  # the line as the cluster last recorded it; None if the line is new
     stored: User | None  # the replicated user
-    is_held: bool  # whether this same change was seen before and not applied
+    is_held: bool  # whether this change was seen before, and deliberately left unapplied
 
     @property
     def _current(self) -> User | None:
         return self.stored or replicated_user(self.name, None)
 
     def has_effect(self, node_hashes: Collection[str]) -> bool:
-        """Return whether the replicated user already matches the file.
+        """Return whether the replicated user already is as the ACL file defines it.
 
-        ``node_hashes`` are this node's own passwords, which count as passwords of ``default``.
+        ``node_hashes`` are the hashes of this node's own passwords. They count as passwords of
+        ``default``, although they are not stored in the replicated user.
         """
         wanted, current = self.line or replicated_user(self.name, None), self._current
         if wanted is None or current is None:
@@ -58,12 +60,12 @@ class LineChange(NamedTuple):
 
     @property
     def is_open(self) -> bool:
-        """Whether the cluster admits this user without a password."""
+        """Whether the replicated user, before this change, can log in without a password."""
         return self._current is not None and self._current.is_open
 
     @property
     def is_new_user(self) -> bool:
-        """Whether the line was added, and the cluster has no user of that name."""
+        """Whether this change adds a user that the cluster does not have yet."""
         return self.record is None and self._current is None
 
     @property
@@ -73,14 +75,15 @@ class LineChange(NamedTuple):
 
     @property
     def locks(self) -> bool:
-        """Whether the line disables its user or requires a password."""
+        """Whether the ACL file disables this user, or requires a password for it."""
         return self.line is not None and not self.line.is_open
 
     @property
     def may_undo_a_command(self) -> bool:
-        """Whether applying the line might undo an ACL command that left no record.
+        """Whether applying this line of the ACL file might undo a later ACL SETUSER.
 
-        Versions before 0.10.0 keep no records, so a line without one may be older than the user.
+        Versions before 0.10.0 do not record which lines they have applied. So a line that looks new
+        may have been applied long ago, and a command may have changed the user since.
         """
         return self.line is not None and self.record is None and not self.is_open
 
@@ -100,9 +103,10 @@ class LineChange(NamedTuple):
 def line_changes(
     store: KeyValueStore, lines: Iterable[User], named: Iterable[str]
 ) -> list[LineChange]:
-    """Return the lines that were added, edited or removed since they were last applied.
+    """Return the lines of an ACL file that were added, edited or removed since last applied.
 
-    ``lines`` are the users in the file. ``named`` is the result of ``recorded_names``.
+    ``lines`` are the users that the file defines now. ``named`` has the names of the users that it
+    defined before, from ``recorded_names``.
     """
     by_name: dict[str, User | None] = dict.fromkeys(named)
     # Convert the lines to their stored form, so that two spellings of the same rules are equal.
@@ -121,13 +125,17 @@ def line_changes(
 
 
 def recorded_names(store: KeyValueStore) -> list[str]:
-    """Return the names of the users whose file line is recorded. The caller holds the store lock."""
+    """Return the names of the users that the cluster has taken from an ACL file so far.
+
+    Users that are unchanged since the cluster's bootstrap count too. The caller holds the store
+    lock.
+    """
     first = filter(store._is_first_user, store.user_names())
     return sorted(map(decode_arg, {*first, *store._file_user_names()}))
 
 
 def first_text(store: KeyValueStore, name: bytes) -> bytes:
-    """Return a user's stored rules if they are unchanged since the bootstrap, and b"" otherwise."""
+    """Return a user's stored rules, or b"" if the user changed after the cluster's bootstrap."""
     # Read the text before the check, because another thread may change the user in between.
     text = store.system_value(USER + name)
     return text if text and store._is_first_user(name) else b""

@@ -18,8 +18,9 @@ from kvstore.commands import registry
 
 _Categories = Mapping[str, Iterable[str]]  # the categories of each command or subcommand
 
-# The categories in 0.6.0, where they differ. Some subcommands of CLUSTER differ too, but are left
-# out because they only return an error.
+# The ACL categories that version 0.6.0 gives to these commands. This version gives them other
+# categories. Some subcommands of CLUSTER differ too, but are left out because they only return an
+# error.
 _STORED_CATEGORIES: Final[_Categories] = {
     "delex": ("keyspace", "write", "fast"),
     **{
@@ -53,26 +54,31 @@ def from_stored(rules: Sequence[str]) -> list[str]:
     The result allows the same commands, except that it may allow more HELP subcommands.
     """
     added = _category_fixup_rules(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
-    # Don't add rules that deny HELP. Every user with -@dangerous would get four of them.
+    # In 0.6.0, -@dangerous also denies four HELP subcommands, such as CONFIG HELP. Don't preserve
+    # such denials, or every user with -@dangerous would get four extra rules.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
 
 def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categories) -> list[str]:
-    """Return the extra rules that keep the meaning of ``rules`` under other categories.
+    """Return the rules to append so that ``rules`` allow the same commands in another version.
 
-    ``rules`` were written for the categories ``meant``, and will be interpreted with ``read``.
+    ``meant`` has each command's ACL categories in the version for which ``rules`` were written.
+    ``read`` has the categories in the version that will interpret them.
     """
     positions = {rule[1:]: at for at, rule in enumerate(rules)}
 
     def deciding(name: str, categories: _Categories) -> int:
         targets = (name, name.partition("|")[0], *(f"@{each}" for each in categories[name]))
-        return max(positions.get(target, 0) for target in targets)  # rule 0 is +@all or -@all
+        # The last matching rule decides. If none matches, the first rule (+@all or -@all) does.
+        return max(positions.get(target, 0) for target in targets)
 
     added = []
     for name in _STORED_CATEGORIES:
         at, read_at = deciding(name, meant), deciding(name, read)
         if rules[at][0] != rules[read_at][0]:
             added.append(rules[at][0] + name)
-        if at != read_at and rules[at][0] == "-":  # keep rules like +cmd|arg in force
+        # A denial that was just appended would override later exceptions such as +cmd|arg, so
+        # append those exceptions again.
+        if at != read_at and rules[at][0] == "-":
             added += [rule for rule in rules[at:] if rule.startswith(f"+{name}|")]
     return added

@@ -187,8 +187,8 @@ class User:
             return None
         needed, needed_of_others = _required_key_access(spec, argv)
         for at, name in enumerate(names):
-            # Deny overlong names without matching them, which would be slow. No such key can be
-            # written.
+            # Deny a key name above KEY_BYTES_MAX without matching it against the user's patterns,
+            # which would be slow. No key with such a long name can be created.
             if len(name) > KEY_BYTES_MAX or not self._can_access_key(name, needed):
                 return Denial("key", printable(name), at)
             needed = needed_of_others
@@ -305,7 +305,7 @@ class User:
 
     @cached_property
     def stored_permissions(self) -> str:
-        """The permissions part of ``stored_text``, without password hashes."""
+        """The rules for keys, channels, commands and selectors, in the form that is stored."""
         return self.permissions_text(to_stored)
 
     def permissions_text(self, convert: Callable[[Sequence[str]], list[str]]) -> str:
@@ -325,7 +325,10 @@ _DENIAL_ORDER: Final = ("command", "key", "channel")
 
 
 def _denial_rank(denial: Denial) -> tuple[bool, int, int]:
-    """Rank denials by how far the check got: the furthest is the most informative."""
+    """Return a sort key that is highest for the denial whose request passed the most checks.
+
+    If all of a user's selectors deny a request, that denial is reported, as the most informative.
+    """
     return bool(denial.option), _DENIAL_ORDER.index(denial.reason), denial.at
 
 
@@ -378,7 +381,7 @@ def replicated_user(name: str, text: bytes | None) -> User | None:
 
 
 def without_commands(user: User, rules: Sequence[bytes]) -> User:
-    """Return the user with rules such as ``-flushall`` appended to its root and to each selector."""
+    """Return the user with rules such as ``-flushall`` appended, also to each of its selectors."""
     selectors = tuple(with_rules(each, rules) for each in user.selectors)
     return replace(with_rules(user, rules), selectors=selectors)
 
@@ -395,7 +398,8 @@ def with_rules(user: User, rules: Iterable[bytes]) -> User:
     """The user after ACL SETUSER with these rules. Raises BadRequestError."""
     builder = _UserBuilder(user)
     for rule in _join_selectors(rules):
-        # A selector is one rule of any length, so it is measured before it is parsed.
+        # A whole selector, such as ``(~a:* +get)``, arrives here as one rule and may be huge. Check
+        # its size before spending time on parsing it.
         if rule[:1] == b"(":
             _check_size(len(rule))
         try:
@@ -442,7 +446,8 @@ class _UserBuilder:
         self._channels = dict.fromkeys(user.channels)
         self._command_rules = {rule[1:]: rule for rule in user.command_rules}  # by target
         self._selectors = list(user.selectors)
-        # How much the rules have added to each part of the text, to reject a huge request early.
+        # The bytes that the rules so far have added to the user, by kind (passwords, keys and so
+        # on). With these, ``with_rules`` rejects a huge ACL SETUSER before it has parsed all of it.
         self.added_bytes: Counter[str] = Counter()
 
     def build(self) -> User:
@@ -600,8 +605,8 @@ def _parse_selector(rule: bytes, *, is_stored: bool) -> User:
             or keyword in _SELECTOR_KEYWORDS
             or _is_database_rule(keyword)
         )
-        # A rule inside the selector must not end with ")". In the stored text, that would end the
-        # selector.
+        # Reject a rule such as ``~a)`` inside a selector. When the stored user is parsed again,
+        # that parenthesis would be taken for the end of the selector.
         if rule[-1:] != b")" or token[-1:] == b")" or not is_known:
             raise BadRequestError("Syntax error")
         builder.apply(token)
