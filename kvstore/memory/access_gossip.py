@@ -8,7 +8,8 @@ are sent as *fingerprints*, which are short hashes. The kinds are:
 
     NEW    the keys that were accessed just now; under LFU, also how often
     KNOWN  keys, each with its last access time or its access count
-    SINCE  the time from which the access data is complete, and the points of ``RevisionTimes``
+    SINCE  the time from which the access data is complete, and samples of which revision the
+           store had at which time (``RevisionTimes``), to estimate when a key was written
 
 A message can be lost when a connection breaks. The node then resends everything that it knows, in
 chunks. That also informs a node that has just started.
@@ -30,7 +31,7 @@ from raft.node import RaftNode
 
 KEY_ACCESS_MESSAGE: Final = b"USES"  # the app message's type
 _NEW, _KNOWN, _SINCE = b"N", b"K", b"S"
-_KEYS_PER_MESSAGE_MAX: Final = 5000  # a longer message would delay heartbeats
+_KEYS_PER_MESSAGE_MAX: Final = 5000  # a longer message would delay Raft's heartbeats
 _COUNT_MAX: Final = 255  # a count is sent as one byte
 
 
@@ -40,7 +41,8 @@ class KeyAccessGossip:
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        # For each peer, how often messages to it may have been lost, as of the last resend.
+        # The transport counts, for each peer, how often messages to it may have been lost. These
+        # are the counts when the last resend began. If they change, all access data is sent again.
         self._gaps: Mapping[MemberId, int] = {}
         self._to_resend: Iterator[int] | None = None  # the fingerprints left to resend, if any
 
@@ -60,8 +62,8 @@ class KeyAccessGossip:
             return
         used = key_access.flush(clock.now_ms(), store.revision, len(store))
         if store.cluster_level.level < KEY_ACCESS_LEVEL:
-            # Older nodes don't gossip, so this node's data is incomplete. They would also crash on
-            # such a message.
+            # Some members may be too old for these messages, and would crash on them. They don't
+            # report their own key accesses either, so this node's access data is incomplete.
             key_access.invalidate()
             return
         gaps = self._node.peers.message_gaps

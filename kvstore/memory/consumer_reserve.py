@@ -1,16 +1,21 @@
 """The consumer reserve: extra room that lets a queue worker put a job back while the node is full.
 
-Rule 1: only a connection that has just popped a job may use the reserve, because any other write
-could be a producer's. A library that must write before it pops is refused and waits, as with Redis.
-If that write were admitted, the library would pop jobs that it then can't put back.
+A node is *full* when it is out of memory or disk space. It then refuses writes that add data, but
+allows pops. A worker that has popped a job holds the only copy, and needs a write to put it back.
 
-Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. With more, a
-worker whose child process is refused would keep popping jobs, and fail them all.
+Rule 1: only a connection that has just popped a job may use the reserve, because any other write
+could come from a producer. Some queue libraries must write before they pop, for example to register
+the worker. That write is refused, as in Redis. Otherwise the library would go on to pop jobs that
+it then can't put back.
+
+Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. More would do
+harm: RQ's worker would keep popping jobs, and each would fail, because its child process writes on
+another connection and is refused.
 
 Rule 3: a connection that has popped no job may not acknowledge one: see ``is_acknowledgment``.
 
-Each node decides this from its own state, like every admission check. Any thread may call this
-module. See docs/adr/0051.
+Each node decides this from its own state, like every check of whether to accept a request. Any
+thread may call this module. See docs/adr/0051.
 """
 
 from __future__ import annotations
@@ -42,12 +47,13 @@ _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 
 
 def is_acknowledgment(commands: Iterable[Argv]) -> bool:
-    """Return whether a transaction is Celery's acknowledgment of a job, judging by its writes.
+    """Return whether a transaction is the one with which Celery acknowledges a job.
 
-    A full node must refuse this transaction, although it only deletes. Celery sends it on another
-    connection than the ones that pop and retry jobs. If it succeeded, Celery would drop a job whose
-    retry was refused, and then pop another job that it can't record. A full Redis 7.0 prevents both
-    by refusing every transaction.
+    A node that is out of memory or disk space normally accepts a transaction that only deletes. But
+    it must refuse this one from a connection that has popped no job, which is how Celery sends it.
+    Otherwise Celery would delete a job whose retry was just refused, and so lose it. It would then
+    pop another job, and fail to record that one too. A full Redis 7.0 prevents both losses by
+    refusing every transaction.
     """
     match [argv for argv in commands if "write" in registry.lookup(argv).flags]:
         case [[b"ZREM", bytes(index), *_], [b"HDEL", bytes(jobs), *_]]:
@@ -56,7 +62,11 @@ def is_acknowledgment(commands: Iterable[Argv]) -> bool:
 
 
 class ReserveClaim:
-    """Tracks whether one connection has just popped a job, and so may write while the node is full."""
+    """Tracks whether a connection has just popped a job from a queue.
+
+    Such a connection may make a few writes even if the node is out of memory or disk space, so that
+    it can put the job back.
+    """
 
     __slots__ = ("has_taken_job", "writes_left")
 
@@ -65,15 +75,18 @@ class ReserveClaim:
         self.writes_left = 0
 
     def record(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
-        """Update the claim after a request was executed, whether or not the node is full.
+        """Update ``writes_left`` after a request was executed, whether or not the node is full.
 
-        A successful pop grants WRITES_PER_JOB writes. A request that adds data uses up one of them.
+        A pop that returned an element sets it to WRITES_PER_JOB. A request that adds data lowers it
+        by one.
         """
         if not (self.writes_left or _may_take(commands)):
             return  # the common case
         has_added = False
         for wrapped, (reply, _) in zip(commands, results, strict=False):
-            # A lazy reply belongs to a read, or to a command that has not run yet.
+            # Skip failed commands, and replies that are computed only when they are sent
+            # (LazyReply). The latter belong to reads or to commands that have not run yet, so
+            # nothing was popped.
             if isinstance(reply, KVError | LazyReply):
                 continue
             argv = registry.unwrap_session(wrapped)
@@ -100,20 +113,28 @@ def _has_element(reply: Reply) -> bool:
 
 
 class ConsumerReserve:
-    """Tracks how much of a full node's reserve is left."""
+    """Tracks how much queue workers may still write while the node is out of memory or disk space.
+
+    This extra room is the *reserve*. It lets a worker put back a job that it has just popped.
+    """
 
     def __init__(self, machine: StoreMachine, memory: MemoryLimit, node: RaftNode) -> None:
         self._machine = machine
         self._memory = memory
         self._node = node
-        # The next two fields mark where the reserve begins. It can't begin at the limit itself,
-        # because one admitted request may have gone far beyond the limit.
-        self._bytes_at_disk_alarm: int | None = None  # the data size when the alarm began
-        # The smallest excess over the memory limit since the memory became full.
+        # The reserve is measured from the size that the data had when the node became full, which
+        # the next two fields record. Measuring from the limit would not work, because the last
+        # accepted write may have exceeded the limit by more than the whole reserve.
+        self._bytes_at_disk_alarm: int | None = None  # the data size when the disk became full
+        # The fewest bytes by which the data has exceeded the memory limit since the node became
+        # full.
         self._least_excess_bytes = sys.maxsize
 
     def left_bytes(self, claim: ReserveClaim) -> int:
-        """Return how many bytes a connection's next write may add while the node is full."""
+        """Return how many bytes a connection's next write may add while the node is full.
+
+        The result is 0 unless ``claim`` shows that the connection has just popped a job.
+        """
         if not claim.writes_left:
             return 0
         left_bytes = sys.maxsize
@@ -124,9 +145,11 @@ class ConsumerReserve:
         return max(0, left_bytes)
 
     def script_ceilings(self) -> Ceilings:
-        """Return the limits on the size of the data after a script has run.
+        """Return how large a script may make the data, in memory and on disk.
 
-        The check at admission is not enough, because a script can write much more than its request.
+        Scripts that pop or remove elements get higher limits, so that a queue can still be drained.
+        Checking a script's size before it runs is not enough, because a short script can write a
+        lot.
         """
         memory, disk_bytes = self._memory, self._disk_end_bytes()
         producer_bytes = consumer_bytes = memory.command_bytes_max(self._machine.level)
@@ -140,18 +163,21 @@ class ConsumerReserve:
         )
 
     def cron(self) -> None:
-        """Record where the reserve begins when the node becomes full, and reset that once it isn't."""
+        """Note the data size when the disk becomes full, and forget old sizes once there is room.
+
+        The extra room for queue workers is measured from those sizes.
+        """
         self._disk_end_bytes()
         if self._memory.excess_bytes <= 0:
             self._least_excess_bytes = sys.maxsize
 
     def _memory_end_bytes(self) -> int:
-        """The excess over the memory limit at which the reserve ends."""
+        """Return by how many bytes queue workers may take the data over its memory limit."""
         self._least_excess_bytes = max(0, min(self._least_excess_bytes, self._memory.excess_bytes))
         return self._least_excess_bytes + self._memory.reserve_bytes
 
     def _disk_end_bytes(self) -> int:
-        """The size of the data at which the reserve ends; 0 while the disk has space."""
+        """Return how large queue workers may make the data on a full disk; 0 if it has room."""
         began_bytes = self._bytes_at_disk_alarm
         if not self._node.internal.disk_space_alarm:
             began_bytes = None

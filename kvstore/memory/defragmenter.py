@@ -6,9 +6,10 @@ Redis' ``activedefrag``, this module replaces each object by a copy, in short st
 lock. The replicated state does not change.
 
 A run has two passes. In the first, the copies fill the holes in some pools, which empties the other
-pools. But the full pools may still be spread over all arenas. So the second pass keeps the
-originals alive for a while. Its copies then need new pools, which Python takes from its fullest
-arenas. For arenas that still can't be freed, ``free_pools.py`` returns most of the memory.
+pools. But the full pools may still be spread over all arenas. So the second pass copies all objects
+again, but frees the old ones only later. The copies then need new pools, which Python takes from
+its fullest arenas. That empties the other arenas. For arenas that still can't be freed,
+``free_pools.py`` returns most of the memory.
 
 A run uses the thread ``defragmenter``, or a client's thread for MEMORY PURGE.
 """
@@ -35,12 +36,14 @@ from kvstore.text.units import format_bytes
 
 log = logging.getLogger(__name__)
 
-# These are fractions of --max-memory. The process is *near* its bound (``peak_bytes``) when it is
-# within _NEAR_SHARE of it. A run is due if the process would get that near once the data has grown
-# to its limit. Another run starts only after further growth by _GROWTH_SHARE.
+# Both numbers are fractions of --max-memory. Defragmentation starts if the process, with the data
+# grown to its limit, would come within _NEAR_SHARE of the most memory that it may use
+# (``memory_budget.peak_bytes``). It starts again only after the process has grown by another
+# _GROWTH_SHARE.
 _NEAR_SHARE: Final = 1 / 8
 _GROWTH_SHARE: Final = 1 / 16
-# The second pass keeps the originals until the process has grown by this fraction of its size.
+# The second pass of a defragmentation keeps the copied objects alive, so that the copies can't
+# reuse their memory. It frees them once the process has grown by this fraction of its size.
 _KEPT_SHARE: Final = 1 / 64
 _BALANCE_S_MAX: Final = 0.1  # the time limit for ``_balance_pools`` in each cron call
 _LOCK_HANDOVER_S: Final = 0.0001  # a pause that lets other threads get the store lock
@@ -58,10 +61,14 @@ class Defragmenter:
         self._machine, self._activity, self._measure = machine, activity, measure
         self._running = threading.Lock()
         self._limit_bytes = 0
-        self._lowest_bytes = 0  # the lowest projected process size since the last run began
-        self._began_bytes = 0  # the size of the process when the last run began
+        # ``cron`` estimates how large the process would be with the data grown to its limit. This
+        # is the lowest estimate since the last defragmentation began.
+        self._lowest_bytes = 0
+        self._began_bytes = 0  # the size of the process when the last defragmentation began
         self._pools = FreePools()
-        self._exhausted_bytes = 0  # the process size when we last found no unused pool to release
+        # The size of the process when ``FreePools`` last found no memory to release. It is not
+        # asked again until the process has grown beyond that.
+        self._exhausted_bytes = 0
         self._problem = ""
 
     @property
@@ -97,9 +104,10 @@ class Defragmenter:
         return self._problem
 
     def _balance_pools(self) -> None:
-        """Release the memory of Python's unused pools while the process is near its memory bound.
+        """Return the unused pools of Python's allocator to the OS while the process is too large.
 
-        Once the process is below --max-memory, let Python use those pools again.
+        That begins when the process gets close to ``memory_budget.peak_bytes``. Once the process is
+        below --max-memory again, the pools are handed back to Python's allocator.
         """
         limit_bytes, is_bounded = self._limit_bytes, memory_budget.covers_process(self._limit_bytes)
         until_s = self._machine.clock.now_s() + _BALANCE_S_MAX
@@ -142,8 +150,8 @@ class Defragmenter:
         others = self._activity, self._machine.slow_log, self._machine.key_access
         for originals in chain(*(each.defragment() for each in others), self._move_data()):
             kept.append(originals)
-            # The process has grown, so the fullest arenas have no room left. Start freeing
-            # originals.
+            # If the process has grown, Python's allocator has run out of free space for the copies.
+            # From now on, free the objects that were copied whenever ``kept_max`` batches are held.
             if kept_max and self._measure() > limit_bytes:
                 kept_max = len(kept) // 2
                 limit_bytes = (1 + _KEPT_SHARE) * self._measure()
@@ -154,9 +162,9 @@ class Defragmenter:
         memory_budget.release_freed_memory_to_os()
 
     def _move_data(self) -> Iterator[Originals]:
-        """Copy the store's objects in steps, each under the store lock, and yield the originals.
+        """Replace the store's objects by copies, a few at a time, and yield the replaced objects.
 
-        Stops early if a snapshot replaces the store.
+        Each step holds the store lock. Stops early if a snapshot replaces the store.
         """
         machine, store = self._machine, self._machine.store
         steps = chain(
@@ -174,7 +182,9 @@ class Defragmenter:
     def _can_wait(self) -> bool:
         """Return whether defragmentation may pause in favor of clients.
 
-        It may if the process has no memory bound, or is neither near the bound nor growing.
+        It must hurry instead if the process is close to ``memory_budget.peak_bytes``, or has grown
+        beyond both --max-memory and its size at the start. It may always pause if --max-memory is
+        unset, or too small to cover the whole process.
         """
         if not (self._limit_bytes and memory_budget.covers_process(self._limit_bytes)):
             return True

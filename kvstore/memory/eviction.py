@@ -30,7 +30,8 @@ from kvstore.state.entry_payload import IN_DATABASE, Write
 # ``benchmarks/eviction.py``.
 SAMPLES: Final = {"lru": 4, "lfu": 6, "ttl": 5, "random": 1}
 POOL_SIZE: Final = 16  # as in Redis
-# The most keys that one batch evicts for the backlog. Choosing them takes about 15 ms.
+# If the data is far over the limit, for example because the limit was lowered, the cron evicts it
+# in steps of at most this many keys. Choosing them takes about 15 ms.
 BACKLOG_KEYS_MAX: Final = 200
 
 _Candidate = tuple[int, int, bytes]  # rank, database and key
@@ -56,7 +57,9 @@ class Evictor:
         self._random = random
         self._is_volatile = policy.startswith("volatile")
         self._kind = policy.partition("-")[2]
-        self._pool: list[_Candidate] = []  # sorted by the rank that each key had when sampled
+        # The best candidates for eviction so far, best first. A key's rank is the one that it had
+        # when it was sampled, and may be outdated.
+        self._pool: list[_Candidate] = []
 
     def choose(
         self, databases: Iterable[Keyspace], wanted_bytes: int, backlog_bytes: int = 0
@@ -84,8 +87,8 @@ class Evictor:
                     samplers[keys.number].remove(key)
                     wanted_bytes -= keys.memory_usage(key)
         finally:
-            # Put the keys back into the samplers. They exist until the EVICT is applied, which may
-            # never happen.
+            # Put the chosen keys back into the samplers. The keys exist until their EVICT commands
+            # are applied, and those commands may never be committed.
             for number, key in chosen:
                 samplers[number].add(key)
         for (number, key), version in chosen.items():
@@ -106,7 +109,8 @@ class Evictor:
         """Pop the best candidate that can still be evicted, and was not used since it was sampled."""
         pool = self._pool
         if self._kind == "random":
-            self._pool = []  # random eviction keeps no candidates for the next call
+            # The random policy draws new keys for each eviction, so start with an empty pool.
+            self._pool = []
         while pool:
             rank, number, key = pool.pop(0)
             keys = databases.get(number)
@@ -121,8 +125,9 @@ class Evictor:
     def _eviction_rank(self, keys: Keyspace, key: bytes) -> int:
         """Return a key's rank for eviction. The key with the lowest rank is evicted first.
 
-        As in Redis, ties are broken by chance. With a strict order by age, a repeated scan over
-        slightly more keys than fit would always evict the key that it needs next.
+        As in Redis, LRU ranks are coarse, so chance decides among keys of about the same age. An
+        exact order would be worse: a loop over slightly more keys than fit would always find its
+        next key just evicted.
         """
         if not keys.is_alive(key):
             return -1  # it has expired, and is about to go in any case

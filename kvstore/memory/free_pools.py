@@ -1,10 +1,11 @@
 """``FreePools``: returns the memory of the unused pools in Python's arenas to the system.
 
-Python unmaps an arena of 1 MiB only when all its pools are unused. After a spike, nearly every
-arena holds some small object that can't be moved, such as a counter. So this module *takes* the
-unused pools: it allocates all their blocks through Python's public allocator, and tells the kernel
-to discard their pages. The first of a pool's four pages holds its header and must stay, so three
-quarters of the memory are returned.
+Python's allocator gets memory in *arenas* of 1 MiB, divides them into *pools* of 16 KiB, and
+divides each pool into *blocks* for objects of one size. It unmaps an arena only when all its pools
+are unused. After a spike in memory use, nearly every arena holds some small object that can't be
+moved, such as a counter. So this module *takes* the unused pools: it allocates all their blocks
+through Python's public allocator, and tells the kernel to discard their pages. The first of a
+pool's four pages holds its header and must stay, so three quarters of the memory are returned.
 
 Rule: a pool's pages are discarded only if this module has allocated every block in it. With another
 allocator or page size it finds no such pool, and does nothing.
@@ -30,10 +31,14 @@ POOL_BYTES: Final = 16 * 1024
 _HEADER_BYTES: Final = 48
 _BLOCK_BYTES: Final = 512  # the largest object size that Python keeps in pools
 _OFFSETS: Final = range(_HEADER_BYTES, POOL_BYTES - _BLOCK_BYTES + 1, _BLOCK_BYTES)
-BATCH_POOLS: Final = 64  # one arena's worth; taking them needs a few milliseconds
+# The allocator's pools are released in batches of this many, which is one arena of 1 MiB. A batch
+# takes a few milliseconds.
+BATCH_POOLS: Final = 64
 _BATCH_BLOCKS: Final = BATCH_POOLS * len(_OFFSETS)
-BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)  # the memory that a batch returns
-# ``renew`` frees this many neighboring pools at a time, enough to include whole arenas.
+# The memory that one batch of pools returns to the OS. The first page of each pool must stay.
+BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)
+# ``renew`` frees this many neighboring pools at a time. Python unmaps an arena only if all its
+# pools are free at once, so the number must be large enough to span whole arenas.
 _RENEWED_POOLS: Final = 4 * BATCH_POOLS
 _HUGE_PAGE_BYTES: Final = 2 << 20
 IS_SUPPORTED: Final = IS_LINUX and mmap.PAGESIZE < POOL_BYTES and hasattr(ctypes, "pythonapi")
@@ -47,7 +52,10 @@ class FreePools:
         self._lock = threading.Lock()
 
     def take_batch(self) -> bool:
-        """Take a batch of unused pools, and return their pages to the OS. False if none was found."""
+        """Allocate a batch of Python's unused pools, and let the OS discard their pages.
+
+        Returns False if no unused pool was found.
+        """
         if not (IS_SUPPORTED and _has_calls()):
             return False
         allocate, free, advise = _functions()
@@ -59,13 +67,13 @@ class FreePools:
                 blocks.extend(map(allocate, repeat(_BLOCK_BYTES, _BATCH_BLOCKS)))
                 return blocks[-_BATCH_BLOCKS:]
 
-            # Python first fills the holes in partly used pools, so allocate until we get whole
-            # pools.
+            # Python's allocator first hands out the free blocks of partly used pools. Keep
+            # allocating until we own every block of some pools.
             while not pools and not has_mapped_arena():
                 pools = _find_whole_pools(allocate_batch())
-            # Python keeps one empty arena in reserve, and uses it last. Taking that arena would
-            # only make Python map another. So allocate further, and give up if that maps new
-            # memory.
+            # Python keeps one empty arena as a spare, and uses it last. If our pools came from that
+            # arena, Python would just map a new one, and nothing would be saved. To find out,
+            # allocate two more batches, and give up if that makes Python map new memory.
             allocate_batch()
             allocate_batch()
             if has_mapped_arena():
@@ -88,7 +96,11 @@ class FreePools:
             return True
 
     def renew(self) -> Iterator[None]:
-        """Free all held pools and take them again, so that Python can unmap emptied arenas."""
+        """Hand all held pools back to Python's allocator, and then allocate the unused ones again.
+
+        In between, Python can unmap the arenas in which our pools were the last ones in use. Yields
+        after each batch, so that the caller can pause.
+        """
         with self._lock:
             pools, self._batches = sorted(chain.from_iterable(self._batches)), []
         for start in range(0, len(pools), _RENEWED_POOLS):
@@ -111,7 +123,8 @@ def _watch_for_new_arena() -> Callable[[], bool]:
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
     faults_max = count_faults() + BATCH_BYTES // 2 // mmap.PAGESIZE
-    limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES  # a huge page causes only one fault
+    # Watch the resident size too, because a huge page adds 2 MiB with a single page fault.
+    limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES
     return lambda: count_faults() > faults_max or resident_bytes() >= limit_bytes
 
 

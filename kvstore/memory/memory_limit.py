@@ -1,10 +1,10 @@
 """``--max-memory``: memory accounting and eviction.
 
-Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). The *excess* is the
-amount by which the data exceeds its share of the limit. It has two parts. The *overflow* is the
-part that writes have added, and is evicted as fast as the writes arrive. The rest, for example
-after the limit was lowered, is the *backlog*. The cron evicts it in short batches, and no write
-waits for it.
+Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). The data gets a share
+of the limit, and the rest is for the process's overhead. The *excess* is the amount by which the
+data exceeds its share. It has two parts. The *overflow* is the part that writes have added, and is
+evicted as fast as the writes arrive. The other part is the *backlog*, which arises for example when
+the limit is lowered. The cron evicts it in short batches, and no write waits for it.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
-# A write may evict at least this much, because a small key uses many times its command's size.
+# A write may normally evict twice its own size, but always up to this many bytes. A small key takes
+# many times more memory than the command that creates it.
 EVICTED_BYTES_MIN: Final = 1024 * 1024
 # The longest wait for the store lock. It is short because all clients may be waiting meanwhile.
 EVICT_WAIT_S: Final = 0.05
 # After a command was refused for lack of memory, eviction keeps room for its retry this long.
 RETRY_WAIT_MS: Final = 10_000
-# At most this many keys with an expiry are measured. The others are assumed to be similar.
+# To estimate the total size of the keys with a TTL, at most this many of them are measured. The
+# others are assumed to be similar.
 _MEASURED_KEYS_MAX: Final = 1000
 _MEASURE_INTERVAL_S: Final = 1.0
 
@@ -51,14 +53,18 @@ class MemoryLimit:
         self._bytes_max = 0
         self.is_set = False  # lets requests skip all memory checks when there is no limit
         self._has_caught_up = has_caught_up
-        # How many bytes of writes from secondaries have been accounted for by eviction so far.
+        # The total size of the writes that secondaries had forwarded to this node at the last call
+        # of ``due_evictions``. The next call makes room for the writes that came since.
         self._forwarded_bytes = 0
-        # The size of the data when the limit last changed. It shrinks as the backlog is evicted.
+        # The size of the data when the limit last changed, lowered as the data shrinks. After the
+        # limit was reduced, writes only have to evict down to this size, and the cron evicts the
+        # rest.
         self._left_bytes = 0
-        # For each client of a batch session, the size of the popped element that the node keeps in
-        # case it has to put it back.
+        # The size of the element that each client has popped, if this node keeps a copy in case it
+        # has to put the element back. Only clients of batch sessions (``ONCE BATCH``) appear here.
         self.popped_bytes: dict[object, int] = {}
-        self._lasting_bytes = 0  # the size of the keys that a volatile policy can't evict
+        # The size of the data without a TTL, which a volatile-* policy can't evict.
+        self._lasting_bytes = 0
         self._measured_s = -math.inf
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
 
@@ -106,10 +112,11 @@ class MemoryLimit:
         return self._ceiling_bytes() + memory_budget.command_margin_bytes(limit)
 
     def _ceiling_bytes(self) -> int:
-        """Return the size up to which writes may grow the data.
+        """Return the size of the data above which writes must evict keys.
 
-        This is normally the data's share of --max-memory. After the limit was lowered, it is the
-        smallest size that the data has had since, until that falls to the new share.
+        This is normally the data's share of --max-memory. But just after the limit was lowered, the
+        data may be far above its share. The result is then the smallest size that the data has had
+        since, so that writes need not wait for the whole surplus to be evicted.
         """
         data_bytes = data_bytes_max(self._bytes_max)
         if self._left_bytes > data_bytes:
@@ -118,7 +125,10 @@ class MemoryLimit:
 
     @property
     def overflow_bytes(self) -> int:
-        """The excess that writes have caused, as opposed to that caused by lowering the limit."""
+        """The bytes by which writes have taken the data over its limit.
+
+        If the data is over the limit because the limit was lowered, that part does not count.
+        """
         if self.excess_bytes <= 0:
             return 0
         return max(0, self._counted_bytes - self._ceiling_bytes())
@@ -130,7 +140,10 @@ class MemoryLimit:
 
     @property
     def _bytes_to_evict(self) -> int:
-        """The bytes over the limit, plus room for the retry of a recently refused command."""
+        """The bytes over the limit, plus the room that a recently refused command needs.
+
+        If a command was refused for lack of memory, evicting more lets its retry succeed.
+        """
         guard = self._machine.store.keys.blocks.memory_guard
         if (
             guard.wanted_bytes
@@ -138,8 +151,8 @@ class MemoryLimit:
             and self._has_caught_up()
             and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
         ):
-            # The command may use half of the margin above the limit. The other half is left for
-            # other clients' writes.
+            # Commands may exceed the data limit by a margin. Let the retried command use half of
+            # that margin, and evict for the rest of its need. The other half is for other writes.
             spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
             return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
         return self.excess_bytes
@@ -175,9 +188,12 @@ class MemoryLimit:
     def _eviction_will_free_enough(self) -> bool:
         """Return whether evicting all evictable keys would get the data below the limit.
 
-        If there are very many keys, their size is estimated from a sample. That estimate is
-        compared only with ``overflow_bytes``, so that an estimation error can't make a cache refuse
-        writes after its limit was lowered. This may take the store lock.
+        Under a volatile-* policy, only keys with a TTL are evictable. If there are very many, their
+        size is estimated from a sample. The estimate then only has to cover what writes have added
+        (``overflow_bytes``). Otherwise a low estimate could make a cache refuse writes after its
+        limit was lowered.
+
+        This may take the store lock.
         """
         store = self._machine.store
         if not self.evictor.policy.startswith("volatile"):
@@ -187,9 +203,10 @@ class MemoryLimit:
         if count * store.keys.overheads.key_bytes >= wanted_bytes:
             return True  # the common case in a cache
         if not self._machine.try_lock(EVICT_WAIT_S):
-            return True  # the next write checks again
+            return True  # the lock is busy, so allow this write; the next one checks again
         try:
-            wanted_bytes = min(wanted_bytes, self.excess_bytes)  # evictions may have been applied
+            # Evictions may have been applied while we waited for the lock, so less may be needed.
+            wanted_bytes = min(wanted_bytes, self.excess_bytes)
             return self._expiring_bytes() >= wanted_bytes
         finally:
             self._machine.lock.release()
@@ -228,7 +245,7 @@ class MemoryLimit:
         With TTLs in use a few expired keys always exist, so their mere presence is not enough.
         """
         if not self._machine.try_lock(EVICT_WAIT_S):
-            return True  # the next write checks again
+            return True  # the lock is busy, so allow this write; the next one checks again
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
             if excess_bytes <= 0:  # a deletion was applied before this thread had the lock
@@ -246,7 +263,7 @@ class MemoryLimit:
             return writes
         added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
         if not self._machine.try_lock(EVICT_WAIT_S):
-            return writes  # later writes will evict
+            return writes  # the lock is busy, so leave the eviction to later writes
         try:
             return [*writes, *self._choose_evictions(2 * added_bytes)]
         finally:
@@ -255,9 +272,10 @@ class MemoryLimit:
     def due_evictions(self) -> list[Write]:
         """Return the EVICT commands that the primary's cron should propose.
 
-        They make room for the writes that secondaries have forwarded since the last call, because
-        secondaries don't evict. They also remove one batch of any older excess. The caller holds
-        the store lock.
+        Secondaries don't evict, so these commands make room for the writes that secondaries have
+        forwarded since the last call. If the data is still over the limit, for example because the
+        limit was lowered, they evict a limited number of further keys. The caller holds the store
+        lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
@@ -268,10 +286,13 @@ class MemoryLimit:
     def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
         """Return EVICT commands that bring the data toward the limit, if the policy allows any.
 
-        They free up to ``bytes_max`` of ``overflow_bytes``, or up to EVICTED_BYTES_MIN if that is
-        more. Writers ask for twice the size of their writes, so they can't outrun eviction, and
-        none waits long. Data that commands such as COPY have created since the last call is doubled
-        and added too. ``with_backlog`` also evicts a batch of the older excess.
+        They free what writes have added above the limit (``overflow_bytes``), but at most
+        ``bytes_max``. Callers pass twice the size of their writes, so eviction keeps up, and no
+        write waits long. ``bytes_max`` is raised by twice the data that commands such as COPY have
+        created since the last call, and to at least EVICTED_BYTES_MIN.
+
+        With ``with_backlog``, a limited number of further keys are evicted if the data is still
+        over the limit, for example because the limit was lowered.
 
         Nothing is evicted during a migration or CLIENT PAUSE. The caller holds the store lock.
         """

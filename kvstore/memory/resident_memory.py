@@ -59,7 +59,10 @@ class HeapTrimmer:
         self._lowest_bytes = 0  # the lowest resident size since the last trim
 
     def cron(self, memory_bytes_max: int) -> None:
-        """Trim if it is due under this ``--max-memory``; 0: no limit."""
+        """Return free heap pages to the OS if the process is above --max-memory and has grown.
+
+        Does nothing if ``memory_bytes_max`` is 0, which means no limit.
+        """
         if not memory_bytes_max:
             return
         size_bytes = self._measure()
