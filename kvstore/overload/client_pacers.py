@@ -1,7 +1,8 @@
 """``ClientPacers``: the queues that keep a burst of clients from stalling the event loop.
 
-Each kind of work has its own ``Pacer``. So a request does not wait behind thousands of disconnects,
-and steady requests do not keep closed connections open.
+A ``Pacer`` is a token bucket that spreads a burst of calls over several iterations of the loop.
+Each kind of work has its own. So a request does not wait behind thousands of disconnects, and a
+steady flow of requests does not delay the closing of connections.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from raft.transport.pacer import TOKENS_MAX, Pacer
 
 
 class ClientPacers:
-    """The pacers for a node's client connections."""
+    """Token buckets that limit how fast a node wakes client threads and closes connections."""
 
     def __init__(self, loop: EventLoop) -> None:
-        self.requests = Pacer(loop)  # wakes threads that have a request to answer
-        self.exits = Pacer(loop)  # wakes threads that only close their connection, or exit
+        self.requests = Pacer(loop)  # paces waking the threads that have a request to answer
+        self.exits = Pacer(loop)  # paces waking the threads that only have to close or exit
         # Closes connections directly on the event loop, without waking a thread. It gets a high
         # rate because it must keep up with new connections.
         self.closes = Pacer(loop, iteration_tokens_min=TOKENS_MAX)

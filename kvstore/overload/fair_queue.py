@@ -9,15 +9,16 @@ Rule 1: while other clients are active, a pipeline is cut into requests of one q
 client has only one request in flight, so the rest of its pipeline waits in its connection, in
 order.
 
-Rule 2: every request needs a turn, unless it is short. The turns in flight add up to at most DEPTH
-quanta. The next turn goes to the client that has had the least service.
+Rule 2: every request needs a turn, unless it is short. The requests in flight cost at most DEPTH
+quanta in total. The next turn goes to the client that has used the least processor time.
 
-Rule 3: no request is refused, and no client waits for another's stuck request. So a turn expires
-after a while, and all turns are granted at once while the node has no primary.
+Rule 3: no request is refused, and no client waits for another's stuck request. So a request that
+runs too long stops counting as in flight. While there is no primary, any request may get stuck, so
+none has to wait for a turn.
 
 Rule 4: a wrong estimate has no lasting effect. A client is never charged more than the time that
-its turn really took. The measured cost of its reads is halved with each turn that does not measure
-it again.
+its turn really took. The cost of a client's reads is estimated from its last ones, and that
+estimate is halved with each request until it is measured again.
 
 Any thread may call the methods. ``start`` callbacks run without the lock, and must not block.
 """
@@ -33,38 +34,46 @@ from typing import Final
 
 from raft.transport.event_loop import EventLoop
 
-# A shorter quantum would shorten other clients' waits, but a pipeline would need more commits.
+# The *quantum*: a pipeline is cut into requests that each cost at most this much processor time. A
+# shorter one would shorten other clients' waits, but a pipeline would need more commits.
 QUANTUM_S: Final = 0.015
-# If the network or the disk is slow, the quantum grows to this multiple of their latency. A
-# pipeline then spends at most a fifth of its time waiting for them.
+# If the network or the disk is slow, the quantum (the processor time allowed for one request) grows
+# to this multiple of their latency. A pipeline then spends at most a fifth of its time waiting for
+# them.
 LATENCIES_PER_QUANTUM: Final = 4
-# The quantum of a client that is alone on the node. Only a pipeline of very slow commands reaches
-# it. It limits how long the next client to arrive has to wait.
+# The processor time allowed for one request of a client that has the node to itself. Only a
+# pipeline of very slow commands reaches this. It limits the wait of a client that arrives
+# meanwhile.
 LONE_QUANTUM_S: Final = 1.0
-LONE_AFTER_S: Final = 2.0  # a client is alone if no other was served for this long
-# The number of quanta in flight. One is executed while another is replicated, and small requests
-# fit into the remaining 0.3.
+# A client has the node to itself if no other client was served for this long.
+LONE_AFTER_S: Final = 2.0
+# The limit on the total cost of the requests in flight, as a multiple of the largest request (one
+# quantum). One large request is executed while another is replicated, and small requests fit into
+# the remaining 0.3.
 DEPTH: Final = 2.3
-# A request that runs on a client's thread counts as at least this much work in flight. However
-# little a running thread has to do, the event loop must wait for it to release the GIL.
+# A request that runs on a client's own thread counts as at least this much processor time. However
+# little the thread has to do, the event loop must wait for it to release the GIL.
 THREAD_S: Final = 0.004
-# A turn expires after this many quanta. It is also the most that a client is charged for one turn.
+# A request that has been in flight for this many quanta stops counting toward the limit, so that it
+# can't block other clients. This is also the most that a client is charged for one request.
 EXPIRY_QUANTA: Final = 20
 
 
 class Flow:
-    """One client's state in the fair queue."""
+    """One client's state in the fair queue. "Flow" is fair queuing's term for a client."""
 
     __slots__ = ("finish_s", "read_s", "turn")
 
     def __init__(self) -> None:
-        self.finish_s = 0.0  # the earliest start of the client's next turn, in virtual time
-        self.read_s = 0.0  # the cost per read, as measured in the client's last request
+        # The finish tag of fair queuing: the virtual time at which the client's last request ends.
+        # Each request adds its cost, so a client that has used more is queued further back.
+        self.finish_s = 0.0
+        self.read_s = 0.0  # the processor time per read command in the client's last request
         self.turn: Turn | None = None  # the turn that the client holds or waits for
 
 
 class Turn:
-    """The right to have one request in flight."""
+    """A client's permission to run one request, for which the client may have to wait."""
 
     __slots__ = ("cost_s", "flow", "granted_s", "size_s", "start")
 
@@ -73,41 +82,51 @@ class Turn:
     ) -> None:
         self.flow = flow
         self.cost_s = cost_s
-        self.size_s = size_s  # how much this turn counts toward the limit on work in flight
-        self.start = start  # called when the turn is granted, and None afterwards
+        self.size_s = size_s  # the request's share of the node's limit on work in flight
+        self.start = start  # starts the waiting request; None once it may run
         self.granted_s = math.inf
 
 
 class FairQueue:
-    """Grants turns to the clients of a node."""
+    """Decides which client's request runs next, so that each gets a fair share of the node."""
 
     def __init__(self, loop: EventLoop, has_leader: Callable[[], bool]) -> None:
         self._clock, self._has_leader = loop.clock, has_leader
         self._expiry = loop.call_at(math.inf, self._expire_turns)  # a timer, set while clients wait
         self.quantum_s = QUANTUM_S
         # The client that was served last, when that was, and when any other client was last served.
-        # These fields are not locked, because a race affects only the length of one request.
+        # They show whether a client has the node to itself. They need no lock, because a race only
+        # changes where one pipeline is cut into requests.
         self._last_flow: Flow | None = None
         self._last_s = self._other_s = -math.inf
-        self._lock = threading.Lock()  # guards the fields below, and those of each flow and turn
-        self._virtual_s = 0.0  # virtual time: roughly the service that each busy client has had
-        self._waiting: list[tuple[float, int, Turn]] = []  # a heap by start tag, then by arrival
+        self._lock = threading.Lock()  # guards the fields below, and those of each Flow and Turn
+        # The virtual time of fair queuing: roughly the processor time that each busy client has
+        # had.
+        self._virtual_s = 0.0
+        # The waiting requests, as a heap ordered by virtual start time and then by arrival.
+        self._waiting: list[tuple[float, int, Turn]] = []
         self._arrivals = itertools.count()
-        self._in_flight: dict[Turn, None] = {}  # the oldest first
-        self._in_flight_s = 0.0  # the sum of their sizes
+        self._in_flight: dict[Turn, None] = {}  # the running requests, oldest first
+        self._in_flight_s = 0.0  # the sum of ``size_s`` over ``_in_flight``
         self._is_closed = False
 
     @property
     def waiting_count(self) -> int:
-        """How many clients wait for a turn."""
+        """The number of clients whose request waits in the queue."""
         return len(self._waiting)
 
     def set_latency(self, latency_s: float) -> None:
-        """Adapt the quantum to the time that a commit waits for the network and the disk."""
+        """Allow larger requests if commits are slow, so that a pipeline needs fewer commits.
+
+        ``latency_s`` is the time that a commit waits for the network and the disk.
+        """
         self.quantum_s = max(QUANTUM_S, LATENCIES_PER_QUANTUM * latency_s)
 
     def record_served(self, flow: Flow) -> None:
-        """Record that a client's request was answered, so that others know that they are not alone."""
+        """Record that a client's request was answered.
+
+        ``quantum_for`` uses this to tell whether a client has the node to itself.
+        """
         if flow is not self._last_flow:
             self._last_flow, self._other_s = flow, self._last_s
         self._last_s = self._clock.now_s()
@@ -122,14 +141,15 @@ class FairQueue:
     def try_take(
         self, flow: Flow, cost_s: float, start: Callable[[], object], *, is_on_thread: bool = False
     ) -> bool:
-        """Grant the client a turn and return True, or return False and call ``start`` later.
+        """Return True if the client's request may run now. Otherwise queue it, and return False.
 
-        ``start`` is called when the turn is granted. Either way, the caller must call ``end_turn``.
+        ``start`` is called when a queued request may run. In both cases, the caller must call
+        ``end_turn`` when the request is over.
         """
         size_s = min(max(cost_s, THREAD_S * is_on_thread), self.quantum_s)
         turn = flow.turn = Turn(flow, cost_s, size_s, start)
-        # Let the measured cost of reads decay. Reads in a transaction or between writes are not
-        # measured, so the value might never be updated.
+        # Halve the client's measured cost per read with each request. Reads in a transaction or
+        # between writes are not measured, so one high measurement might otherwise stay forever.
         flow.read_s /= 2
         with self._lock:
             start_s = max(self._virtual_s, flow.finish_s)
@@ -143,20 +163,23 @@ class FairQueue:
         return False
 
     def end_turn(self, flow: Flow) -> None:
-        """End the client's turn, if it has one, and grant the next ones."""
+        """Record that the client's request is over, and start the waiting requests that now fit."""
         if (turn := flow.turn) is None:
             return
         flow.turn = None
         took_s = self._clock.now_s() - turn.granted_s
         with self._lock:
             self._release_locked(turn)
-            if took_s >= 0:  # negative if the turn was never granted
+            if took_s >= 0:  # negative if the request never left the queue
                 flow.finish_s -= max(0.0, self._charge_s(turn) - took_s)
         if self._waiting:
             self._grant_due()
 
     def _expire_turns(self) -> None:
-        """Release overdue turns, if other clients are waiting. Runs on the event loop."""
+        """Stop counting requests that have run too long, so that waiting clients can go ahead.
+
+        Runs on the event loop.
+        """
         if not self._waiting:
             return
         expired_s = self._clock.now_s() - EXPIRY_QUANTA * self.quantum_s
@@ -167,7 +190,7 @@ class FairQueue:
         self._expiry.reschedule(self._clock.now_s() + self.quantum_s)
 
     def close(self) -> None:
-        """Grant every turn at once from now on, because the node is shutting down."""
+        """Let every request run without waiting from now on, because the node is shutting down."""
         self._is_closed = True
         self._grant_due()
 
@@ -194,16 +217,18 @@ class FairQueue:
         charge_s = self._charge_s(turn)
         self._virtual_s = max(self._virtual_s, start_s)
         turn.flow.finish_s = self._virtual_s + charge_s
-        # Each turn advances the virtual time a little, as in WF2Q+. Otherwise new connections,
-        # which start at the virtual time, could starve the others. Advancing by only half of the
-        # turn's fair share keeps new connections near the front of the queue.
+        # Advance the virtual time a little with each request, as WF2Q+ does. New connections are
+        # queued at the current virtual time, so if it stood still, a stream of them could starve
+        # the older clients. Advancing by only half of the cost per active client still keeps new
+        # connections near the front of the queue.
         self._virtual_s += charge_s / (2 * (1 + len(self._waiting) + len(self._in_flight)))
         turn.start, turn.granted_s = None, self._clock.now_s()
         self._in_flight[turn] = None
         self._in_flight_s += turn.size_s
 
     def _release_locked(self, turn: Turn) -> None:
-        if turn in self._in_flight:  # an expired turn was released already
+        if turn in self._in_flight:  # ``_expire_turns`` may have removed it already
             del self._in_flight[turn]
-            # Reset the sum to 0 when nothing is in flight, so that rounding errors can't add up.
+            # Set the sum to exactly 0 when nothing is in flight, so that rounding errors can't add
+            # up.
             self._in_flight_s = self._in_flight_s - turn.size_s if self._in_flight else 0.0

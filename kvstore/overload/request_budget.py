@@ -2,17 +2,17 @@
 
 A connection *reserves* bytes before it reads more of an incomplete request, and releases them when
 the request is answered. While it waits for a reservation it reads nothing, so TCP slows its client
-down. A request that arrives in one read needs no reservation, and never waits. Reservations are
-made in *lanes*, and each lane has its own limit.
+down. A request that arrives in one read needs no reservation, and never waits. There are three
+separate budgets, called *lanes*, each with its own limit.
 
 Rule 1: the oldest reservation in a lane may always grow. So incomplete requests can't deadlock, a
 request of any size gets through, and a lane holds at most its limit plus one request.
 
 Rule 2: connections are served in the order in which they first asked, so none starves.
 
-Rule 3: a reservation is a lease. It expires if its client is slow to send or to read, is paused, or
-leaves a transaction open. It ends at once if its command blocks. Its bytes then no longer count, so
-no client waits long for another.
+Rule 3: a reservation is a lease: it expires after a while, and its bytes then no longer count. So
+nobody waits long for a client that is slow to send or to read, is paused, or leaves a transaction
+open. If a command such as BLPOP blocks, its reservation ends at once.
 
 Rule 4: requests with long values have their own lane, so that other requests don't wait seconds for
 them. A third lane is for long replies that copy the data. A connection reserves there before it
@@ -33,10 +33,12 @@ from kvstore.protocol.replies import ChunkedBytes
 from raft.transport.event_loop import EventLoop
 
 LEASE_S: Final = 1.0
-# A lease is extended by the time that it takes to receive and commit its bytes at this rate.
+# A connection's reservation of bytes expires after LEASE_S, plus the time that it takes to receive
+# and commit those bytes at this rate.
 SLOW_BYTES_PER_S: Final = 4 << 20
 LEASE_S_MAX: Final = 20.0
-# A command with a longer value is slow, because it is logged in chunks, one at a time.
+# A command with a longer value is slow, because it is written to the Raft log one chunk at a time.
+# Such commands have a budget of their own, so that other requests don't wait behind them.
 LONG_VALUE_BYTES: Final = 1 << 20
 
 
@@ -44,11 +46,13 @@ LONG_VALUE_BYTES: Final = 1 << 20
 class _Reservation:
     """The bytes that one connection has reserved in a lane."""
 
-    began_s: float  # when the lease began, moved forward by any time spent waiting
+    # When the reservation was made, which determines when it expires. Time spent waiting for room
+    # is added, so that it does not count.
+    began_s: float
     size_bytes: int = 0
-    expires_s: float = math.inf  # infinite while the connection waits
+    expires_s: float = math.inf  # when the reservation expires; never while it waits for room
     wanted_bytes: int = 0  # the additional bytes that the connection waits for
-    granted: threading.Event | None = None  # set when the wait is over
+    granted: threading.Event | None = None  # wakes the connection once ``wanted_bytes`` fit
 
 
 class RequestBudget:
@@ -56,10 +60,12 @@ class RequestBudget:
 
     def __init__(self, loop: EventLoop) -> None:
         self.is_limited = False
-        self.was_limited = False  # if a limit was ever set, reservations may still exist
+        # Whether a limit was ever set. If so, reservations may exist although the limit is gone.
+        self.was_limited = False
         self._short, self._long, self.replies = Lane(loop), Lane(loop), Lane(loop)
         self._lanes = self._short, self._long, self.replies
-        self._unbuilt_reply_bytes = 0  # reserved for a reply whose size is not known yet
+        # How much to reserve before a long reply is built, when its real size is not known yet.
+        self._unbuilt_reply_bytes = 0
 
     def set_limit(self, bytes_max: int) -> None:
         """Set the limit of each lane; 0: no limit."""
@@ -84,10 +90,11 @@ class RequestBudget:
         return reply
 
     def on_idle(self, owner: Hashable, *, keeps: bool) -> None:
-        """Shorten or end the leases of ``owner``, which now waits for its client, a key or a pause.
+        """Give up the reserved bytes of a connection that has gone idle, now or soon.
 
-        ``keeps`` says that it holds on to requests for later. Their leases then expire within
-        LEASE_S. Otherwise they end now.
+        ``owner`` is waiting for its client's next request, for a key (as in BLPOP), or for the end
+        of CLIENT PAUSE. ``keeps`` says that it still has requests in memory, such as those queued
+        by MULTI. Its reservations then expire within LEASE_S. Otherwise they end now.
         """
         for lane in self._lanes:
             if owner in lane:
@@ -99,7 +106,7 @@ class RequestBudget:
 
 
 class Lane:
-    """A set of reservations that share one limit, and the connections that wait to reserve."""
+    """One budget of bytes, with the connections that hold a part of it or wait for one."""
 
     def __init__(self, loop: EventLoop) -> None:
         self._clock = loop.clock
@@ -152,8 +159,8 @@ class Lane:
             held = self._holders.get(owner)
             if held is None:
                 held = self._newcomers[owner] = _Reservation(self._clock.now_s())
-            # Waiting must not use up the lease. Subtract the current time here; ``_wake_locked``
-            # adds the time at which the wait ends.
+            # The wait must not count toward the reservation's expiry, so move ``began_s`` forward
+            # by its length: subtract the current time here, and ``_wake_locked`` adds the end time.
             held.began_s -= self._clock.now_s()
             held.wanted_bytes, held.granted, held.expires_s = size_bytes, granted, math.inf
             self._grant_locked()
@@ -167,7 +174,11 @@ class Lane:
                 self._grant_locked()
 
     def await_client(self, owner: Hashable) -> None:
-        """Make ``owner``'s lease expire within LEASE_S whatever its size, unless it reserves more."""
+        """Make ``owner``'s reservation expire within LEASE_S, because it now waits for its client.
+
+        A large reservation normally lasts longer. If ``owner`` reserves more, it gets that time
+        back.
+        """
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
                 self._lease_locked(held, min(held.expires_s, self._clock.now_s() + LEASE_S))

@@ -17,8 +17,8 @@ from raft.transport.event_loop import EventLoop
 
 WINDOW_S: Final = 10.0
 BUSY_LOOP_SHARE: Final = 0.9
-# Saturation begins and ends when the node was busy for these shares of the window. The gap between
-# them keeps the state from flapping.
+# A node counts as saturated once it was busy for 60 % of the last WINDOW_S seconds, and until that
+# falls below 40 %. The gap keeps the state from flapping.
 BEGINS_AT_SHARE: Final = 0.6
 ENDS_AT_SHARE: Final = 0.4
 SAMPLE_INTERVAL_S: Final = 1.0  # sampling is costly: it visits every active client
@@ -59,8 +59,8 @@ class SaturationMonitor:
         is_loop_busy = loop_busy_s - self._loop_busy_s >= BUSY_LOOP_SHARE * length_s
         self._last_s, self._loop_busy_s = now_s, loop_busy_s
         if is_loop_busy or self._queue.waiting_count:
-            # Cap the tick's length. A long gap means a frozen process or one slow command, not a
-            # queue.
+            # Count at most a tenth of the window for one cron tick. A long gap between two ticks
+            # means a frozen process or one slow command, not that requests were queuing.
             self._ticks.append(_Tick(now_s, min(length_s, WINDOW_S / 10), self._sample(now_s)))
         while self._ticks and self._ticks[0].at_s <= now_s - WINDOW_S:
             self._ticks.popleft()

@@ -25,7 +25,7 @@ Start = Callable[[], None]  # starts one thread, or raises RuntimeError
 
 
 class ThreadStarter:
-    """Starts deferred threads one by one, on the thread ``thread-starter``. Thread-safe."""
+    """Starts the threads of new connections in the background, one by one. Thread-safe."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()  # guards the fields below
@@ -44,7 +44,10 @@ class ThreadStarter:
         return len(self._deferred) + len(self._urgent)
 
     def activate(self) -> None:
-        """Begin to defer thread starts, unless the system has no thread left. This may block."""
+        """Launch the background thread, so that later calls of ``start`` only queue their thread.
+
+        Does nothing if the system refuses another thread. This may block.
+        """
         with self._changed, suppress(RuntimeError):
             if not self._is_running:
                 threading.Thread(target=self._run, name="thread-starter", daemon=True).start()
@@ -66,7 +69,10 @@ class ThreadStarter:
                 self._urgent[start] = self._deferred.pop(start)
 
     def cancel(self, start: Start) -> bool:
-        """Cancel a deferred thread. Returns False if it was already started or marked as urgent."""
+        """Remove a thread from the queue of those to start, and return whether it was removed.
+
+        It is too late if the thread was already started, or moved to the front by ``hurry``.
+        """
         with self._changed:
             if start not in self._deferred:
                 return False
