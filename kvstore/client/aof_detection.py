@@ -36,7 +36,9 @@ def find_aof(dump: Path) -> AppendOnlyFile | None:
     """
     found = []
     for path in sorted(path for pattern in _PATTERNS for path in dump.parent.glob(pattern)):
-        with suppress(OSError):  # a broken link, or Redis has just rewritten its log
+        # Skip a file that can't be read: it may be a broken symlink, or an AOF rewrite may just
+        # have deleted it.
+        with suppress(OSError):
             if (status := path.stat()).st_size:
                 found.append(AppendOnlyFile(path, _seems_newer(path, status.st_mtime, dump)))
     directory = dump.parent / _DIRECTORY
@@ -49,7 +51,9 @@ def _seems_newer(log: Path, written_s: float, dump: Path) -> bool:
     if dump.name.endswith(".base.rdb") and log.name.endswith(".incr.aof"):
         return True  # incremental files are always newer than their base file
     if log.suffix != ".aof":
-        return False  # a base file or a compressed AOF can be recent without having newer writes
+        # The file time of a base file or of a compressed AOF tells when it was rewritten or
+        # compressed, not when the last write happened.
+        return False
     with dump.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         began_s = rdb_file_reader.creation_time_s(data)
     return written_s > dump.stat().st_mtime or 0 < began_s < int(written_s)

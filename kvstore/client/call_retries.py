@@ -1,8 +1,9 @@
-"""``Call``: the retry state of one request in the client library.
+"""Decides whether the client library may retry a request.
 
-This module implements the retry rules at the top of ``kvstore/client/client.py``. It does no I/O
-and takes no locks. A ``Call`` belongs to the thread that creates it, and a ``SessionHandle`` is
-shared by all threads of a process.
+A ``Call`` holds the retry state of one request, and implements the rules at the top of
+``kvstore/client/client.py``. A ``SessionHandle`` gives each write a serial number, by which the
+cluster recognizes a retry. A ``Call`` belongs to the thread that creates it, and a
+``SessionHandle`` is shared by all threads of a process. This module does no I/O and takes no locks.
 """
 
 from __future__ import annotations
@@ -32,30 +33,31 @@ BLOCK_FOREVER_S: Final = 24 * 3600.0  # stands in for "forever", because timeout
 
 
 class SessionHandle:
-    """The client's side of a session: its id, and the serials for writes.
+    """The client's side of a Raft client session: it gives each write a serial number.
 
-    Calls of many threads may be in flight in it. The cluster's record of the session is in
-    ``kvstore/state/sessions.py``.
+    The cluster recognizes a retried write by the session id and that number
+    (``kvstore/state/sessions.py``). All threads of a process share one session.
     """
 
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self._serials = itertools.count(1)
-        self._last_serial = 0  # a recently issued serial; all future serials are higher
-        # For each call in progress (keyed by its caller token), the lowest serial that it may still
-        # send.
+        # One of the most recently issued serial numbers. All future ones are higher.
+        self._last_serial = 0
+        # For each client call in progress, the lowest serial number that it may still send. The key
+        # is the ``caller`` object that identifies the call.
         self._lowest: dict[object, int] = {}
 
     def begin(self, caller: object, lowest: int) -> int:
-        """Register a call in progress, and return the lowest serial that any call may still send.
+        """Register a call, and return the lowest serial number that any call may still send.
 
-        The cluster must keep the cached replies from that serial on. ``lowest`` is the lowest
-        serial that ``caller`` will send, or 0 if it has no serial yet.
+        The result is sent with each write, so that the cluster can drop the cached replies of all
+        earlier writes. ``caller`` identifies the call. ``lowest`` is the lowest serial number that
+        this call will send, or 0 if it has no number yet.
         """
         self._lowest[caller] = lowest or self._last_serial + 1
-        # A caller that registers after this copy gets higher serials, so it cannot lower the
-        # minimum. The copy is needed because a dict cannot be iterated while other threads change
-        # it.
+        # Copy the dict, because other threads may change it during the iteration. Missing a call
+        # that registers meanwhile is harmless: its serial numbers are higher than ours.
         return min(self._lowest.copy().values())
 
     def next_serial(self) -> int:
@@ -64,17 +66,18 @@ class SessionHandle:
         return serial
 
     def end(self, caller: object) -> None:
-        """Unregister a caller, whose serials will not be retried."""
+        """Unregister a call that has ended, so that the cluster may drop its cached replies."""
         self._lowest.pop(caller, None)
 
 
 class Call:
     """One request, with the state that decides whether a retry is safe.
 
-    A write may be sent in a transaction with a second write before or after it. Each write has its
-    own serial, so neither is applied twice.
+    If a second write ``before`` or ``after`` is given, it is sent in one MULTI/EXEC with ``argv``.
+    Each of the two has its own serial number, so a retry applies neither twice.
 
-    Invariant: once ``open`` is false, ``reply`` is what the caller gets.
+    ``open`` is true while the request still has to be sent or retried. Once it is false, ``reply``
+    is the final result.
     """
 
     __slots__ = (
@@ -88,13 +91,14 @@ class Call:
         self._writes = [each for each in (before, argv, after) if each]
         # The index of the reply to ``argv`` within the reply to EXEC.
         self._answer_at = 1 if before else 0
-        # For a transaction, the number of QUEUED replies that precede the reply to EXEC. If it is
-        # not 0, MULTI has to be sent before ``data``.
+        # A transaction gets two QUEUED replies before the reply to EXEC. For a single command this
+        # is 0.
         self.more_replies = 2 if before or after else 0
-        # ``wait_s`` is how long a blocking command may block, which extends the timeout.
+        # ``wait_s`` is how long a command such as BLPOP may block. It is added to the timeout.
         self._reads, self.in_session, self.repeatable, self.wait_s = _classify_request(argv)
         self._session: SessionHandle | None = None
-        self._serials: list[int] = []  # one for each write; empty until ``prepare``
+        # The serial number of each write. ``prepare`` assigns them before the first attempt.
+        self._serials: list[int] = []
         self._maybe_done = False  # whether an earlier attempt may have been applied
         self.open = True
         self.reply: Reply = None
@@ -102,7 +106,7 @@ class Call:
 
     @property
     def serial(self) -> int:
-        """The serial of the call's first write, or 0 if none is assigned yet."""
+        """The serial number of the call's first write, or 0 if none is assigned yet."""
         return self._serials[0] if self._serials else 0
 
     @property
@@ -112,14 +116,15 @@ class Call:
 
     @property
     def may_have_taken_effect(self) -> bool:
-        """Whether the request may have changed something by now."""
+        """Whether an attempt to execute this request may already have changed data."""
         return self._maybe_done or not (self._reads or self.open)
 
     def bind_session(self, session: SessionHandle) -> None:
-        """Use this session for the next attempt.
+        """Use this client session for the next attempt.
 
-        If an attempt in another session may have been applied, fail the call instead, because the
-        new session could not detect the duplicate.
+        If the write was already sent in another session and may have been applied, fail the call
+        instead. The cluster detects duplicates only within a session, so it could apply the write
+        twice.
         """
         if self._session is session:
             return
@@ -129,7 +134,7 @@ class Call:
             self._session, self._serials = session, []
 
     def prepare(self, first_unanswered: int) -> None:
-        """Encode the next attempt into ``data``, and assign serials if the call has none."""
+        """Encode the next attempt into ``data``. A retry keeps the same serial numbers."""
         assert self._session is not None
         self._serials = self._serials or [self._session.next_serial() for _ in self._writes]
         self.data = b""
@@ -140,7 +145,7 @@ class Call:
             self.data += _EXEC
 
     def on_reply(self, reply: Reply) -> None:
-        """Handle a node's reply. The call stays open if a retry is safe and may help."""
+        """Record a node's reply, and set ``open`` to whether the request should be retried."""
         if self.more_replies and isinstance(reply, list):
             reply = reply[self._answer_at]
         self.reply = reply
@@ -151,7 +156,9 @@ class Call:
                 self._maybe_done = not self._reads
                 self.open = self.repeatable
             case NoSessionError() | SerialReusedError() if self.serial and not self._maybe_done:
-                self._session = None  # nothing was applied, so retry in a new session
+                # The node rejected the session, and no attempt was applied. So it is safe to retry
+                # in a new session.
+                self._session = None
             case KVError():
                 self.open = reply.retryable
             case _:
@@ -164,7 +171,7 @@ class Call:
         self.on_reply(OutcomeUnknownError(f"The answer was lost: {why}"))
 
     def on_session_refused(self, error: KVError) -> None:
-        """Fail the call if it needs a session, because none can be opened."""
+        """Handle the failure to open a client session: fail this call if it needs a session."""
         if self.in_session:
             self.reply, self.open = error, False
             self._close()
@@ -180,16 +187,21 @@ class Call:
         reply = self.reply
         if not self._maybe_done or not isinstance(reply, KVError) or not reply.definite:
             return
-        # An earlier attempt may have been applied, and this error only says that the last attempt
-        # was not. So the outcome is unknown. The exception is an error from executing a write in a
-        # session: the store deduplicates by serial, so that error is the result of all attempts.
+        # This error says that the last attempt was not applied, but an earlier attempt may have
+        # been. So report an unknown outcome. The exception is an error from executing a write in a
+        # session, such as WRONGTYPE. The cluster executes such a write only once, so the error is
+        # its real result.
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
             message = f"An earlier attempt may have been done. The last one was not: {reply}"
             self.reply = OutcomeUnknownError(message)
 
 
 def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
-    """Fail each unanswered read whose retry could see a later write of the same pipeline."""
+    """Fail the reads of a pipeline that are no longer safe to retry.
+
+    For example, in ``GET a``, ``SET a 1``, the GET may have failed while the SET was applied. A
+    retry of the GET would then see a write that the caller sent after it.
+    """
     written: set[bytes | None] = set()
     for call in reversed(pipeline):
         is_read, keys = _classify_key_access(call.argv)
@@ -204,9 +216,9 @@ def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
 
 
 def _classify_key_access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
-    """Return whether the request is a read, and the keys that it reads or writes.
+    """Return whether the request is a read, and the set of keys that it accesses.
 
-    None in the set of keys means that the request may touch any key.
+    If the request may access any key, as a script may, the set is ``{None}``.
     """
     try:
         spec = lookup(argv)
@@ -230,21 +242,28 @@ def _block_time_s(argv: list[bytes]) -> float:
 
 
 def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
-    """Classify a request: (changes nothing, needs a session, always retryable, seconds it blocks)."""
+    """Return how a request may be retried, as a tuple of four values.
+
+    1. Whether it is treated as a read, so that executing it twice is harmless.
+    2. Whether it is a write that must be sent in a client session, which detects duplicates.
+    3. Whether it may be retried even if an earlier attempt may have been executed.
+    4. How many seconds it may block.
+    """
     try:
         spec = lookup(argv)
     except BadRequestError:
         # The command is invalid, or only a newer server knows it. Let the server decide, and assume
         # that a retry is not safe.
         return False, False, False, 0.0
-    # SESSION OPEN counts as a read below, because a duplicate session just expires unused. PUBLISH
-    # (flag "primary") does not: it stores nothing, but subscribers would get the message twice.
+    # SESSION OPEN is as safe to retry as a read, because a duplicate session just expires unused.
+    # PUBLISH, which has the flag "primary", is not: subscribers would get the message twice.
     changes = spec.flags & {"write", "admin", "script", "primary"}
-    # A second CLIENT KILL would hit the clients that have just reconnected.
+    # CLIENT KILL is not safe to retry, because it would also kill the clients that have reconnected
+    # since the first attempt.
     kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
     reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
-    # A blocking command is retried like a read. The server requeues a popped element if its reply
-    # certainly did not reach the client.
+    # Retry a blocking command such as BLPOP like a read. If the server knows that its reply did not
+    # reach the client, it puts the popped element back.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     reads |= wait_s > 0
     in_session = "write" in spec.flags and spec.name != "SESSION" and not reads

@@ -88,9 +88,9 @@ from kvstore.text.manual_links import cluster_command
 Argument = str | bytes | int
 
 DEFAULT_NODES: Final = ("127.0.0.1:6379", "127.0.0.1:6380", "127.0.0.1:6381")
-# How long a node may take to answer the first request on a new connection. A node that takes longer
-# is skipped for a while, even if other nodes still redirect to it: it may be a primary that hangs.
-# The wait doubles each time the node stays silent, because all nodes may be slow.
+# The timeout for the first request on a new connection, which checks that the node is alive. A node
+# that does not answer in time may be hung, so it is skipped for a while, even if other nodes
+# redirect to it. The timeout doubles for each further try, in case the node is merely slow.
 PROBE_S_MAX: Final = 1.0
 BACKOFF_S_MIN: Final = 0.020
 BACKOFF_S_MAX: Final = 0.500
@@ -213,9 +213,8 @@ class KVStoreClient:
         if not 0 < timeout_s < math.inf:
             raise ValueError("timeout_s must be a number of seconds, more than 0")
         self._timeout_s = timeout_s
-        # How long to wait for a silent node before trying another one, if the request is safe to
-        # retry. Silence may mean a node that hangs or a lost route. A third of the timeout leaves
-        # time for two more nodes.
+        # How long to wait for a reply before a request that is safe to retry goes to another node.
+        # With a third of the total timeout, there is time to try three nodes.
         self._idle_timeout_s = timeout_s / 3
         self._answered_by = threading.local()
         self._closed = False
@@ -230,7 +229,8 @@ class KVStoreClient:
     def close(self) -> None:
         """Close all connections. A call that runs in another thread still gets its answer."""
         pool = self._pool
-        # A forked child has only copies of the connections, and no session of its own.
+        # Close the session only in the process that opened it. In a forked child, the pool's
+        # session still belongs to the parent.
         if not self._closed and pool.process_id == os.getpid() and pool.session is not None:
             session, pool.session = pool.session, None
             self._run_with_caller_cleanup(lambda caller: self._close_session(caller, pool, session))
@@ -326,14 +326,15 @@ class KVStoreClient:
         """
         data, expiry = text_or_json_bytes(value), _expiry_options(ttl_s, keep_ttl)
         if keep_ttl:
-            # Reading the expiry in a separate request is safe. A change of the expiry also changes
-            # the key's version, so the CAS below would fail.
+            # It is safe to read the expiry in a separate request. If another client changes the
+            # expiry in between, the key's version changes too, and the CAS below fails.
             at_ms = expect_type(int, self.execute("PEXPIRETIME", key))
             expiry = ["PXAT", at_ms] if at_ms > 0 else []
         if not expiry:
             return expect_type(int, self.execute("CAS", key, version, data))
-        # CAS has no expiry option. So CAS stores a unique marker, and a SET in the same transaction
-        # replaces the marker with the value and its expiry. No other client can see the marker.
+        # The command CAS can't set an expiry, so combine it with SET in one transaction. CAS checks
+        # the version and stores a random marker. SET ... IFEQ then stores the real value and its
+        # expiry, but only if it finds the marker, which proves that CAS succeeded.
         mark = secrets.token_bytes(16)
         set_value = ("SET", key, data, "IFEQ", mark, *expiry)
         return expect_type(
@@ -391,7 +392,10 @@ class KVStoreClient:
     def _execute_with_initial_ttl(
         self, argv: Sequence[Argument], initial: str, ttl_s: float | None
     ) -> Reply:
-        """Execute a request. With ``ttl_s``, a missing key is first created as ``initial``."""
+        """Execute a write. With ``ttl_s``, give the key that TTL if it does not exist yet.
+
+        To that end, ``SET key initial NX PX ...`` runs first, in the same transaction.
+        """
         if expiry := _expiry_options(ttl_s):
             return self._execute_in_transaction(
                 argv, before=("SET", argv[1], initial, "NX", *expiry)
@@ -513,7 +517,8 @@ class KVStoreClient:
     def statuses(self) -> dict[str, dict[str, JSONValue] | None]:
         """STATUS of every known node by address; None for a node that does not answer."""
         pool = self._pool_for_this_process()
-        # The reply may come from a cluster that has just replaced ours. Ignore that view.
+        # Refresh the list of nodes. ``update_view`` raises ConnectionError if the reply comes from
+        # a different cluster; keep the old list in that case.
         with suppress(ConnectionError):
             pool.directory.update_view(ClusterView.parse(self.execute("CLUSTER")))
         found: dict[str, dict[str, JSONValue] | None] = {}
@@ -563,9 +568,9 @@ class KVStoreClient:
     def execute_many(self, requests: Iterable[Sequence[Argument]]) -> list[Reply]:
         """Pipeline many requests, and return their replies. Errors are returned, not raised.
 
-        During a failover, a request may be retried after later ones were executed. If the order
-        matters, make separate calls. A read never sees a later write of the same pipeline, though:
-        if a retry could see one, the read's reply is an OutcomeUnknownError.
+        During a failover, a request may be retried after later ones were executed. If the order of
+        writes matters, make separate calls. A read is not retried if it could then see a later
+        write of the same pipeline. Its reply is an OutcomeUnknownError instead.
         """
         return self._execute_calls([self._make_call(argv) for argv in requests])
 
@@ -590,14 +595,14 @@ class KVStoreClient:
         before: Sequence[Argument] = (),
         after: Sequence[Argument] = (),
     ) -> Reply:
-        """Execute ``argv`` in one transaction with the write ``before`` or ``after`` it.
+        """Execute ``argv`` and a second write in one transaction, and return the reply to ``argv``.
 
-        Returns the reply to ``argv``.
+        Pass the second write as either ``before`` or ``after``, depending on when it must run.
         """
         requests = [[_to_bytes(arg) for arg in args] for args in (argv, before, after)]
         for request in filter(None, requests):
-            # Check the arguments here. If one command failed inside EXEC, the others would still be
-            # executed.
+            # Reject invalid arguments before sending anything. EXEC does not roll back, so if one
+            # command failed on the server, the other would still take effect.
             validate(request)
         call = Call(*requests)
         (reply,) = self._execute_calls([call])
@@ -606,9 +611,10 @@ class KVStoreClient:
         return reply
 
     def _run_with_caller_cleanup(self, work: Callable[[object], None]) -> None:
-        """Call ``work`` with a new caller token, and always release what the token holds.
+        """Run ``work(caller)``, and afterwards release its resources in the connection pool.
 
-        The pool tracks a call's connection and its session serials under this token.
+        ``caller`` is a new object that identifies this call. The pool uses it as the key for the
+        call's connection and for its unanswered writes.
         """
         caller = object()
         try:
@@ -617,7 +623,7 @@ class KVStoreClient:
             finally:
                 self._pool.release_caller_resources(caller)
         finally:
-            # Release again, because a KeyboardInterrupt may have cut the first release short.
+            # Release a second time, in case a KeyboardInterrupt aborted the first release.
             self._pool.release_caller_resources(caller)
 
     def _make_call(self, argv: Sequence[Argument]) -> Call:
@@ -646,8 +652,8 @@ class KVStoreClient:
     def _run_with_retries(self, caller: object, calls: Sequence[Call], deadline: float) -> None:
         """Retry until every call is answered or the deadline has passed."""
         backoff = _backoff_delays()
-        # The nodes that have failed, each with the reason. Such a node is tried again only after a
-        # backoff, because nodes may redirect to each other, or to a dead node.
+        # The nodes that have failed, each with the reason. Before such a node is tried again, the
+        # loop sleeps. Otherwise it would spin while nodes redirect to each other or to a dead node.
         failures: dict[Address, str] = {}
         wait_s_min: dict[Address, float] = {}  # longer timeouts for nodes that did not answer
         waiting = deque(calls)
@@ -665,8 +671,8 @@ class KVStoreClient:
             address = pool.directory.pick_node(failures)
             if address in failures:
                 time.sleep(min(next(backoff), max(0.0, deadline - time.monotonic())))
-            # The deadline has passed. Another attempt could not be awaited, so it would only turn a
-            # definite failure into an unknown outcome.
+            # Do not send anything after the deadline. There would be no time to wait for the reply,
+            # so a write that has certainly failed so far would get an unknown outcome.
             if time.monotonic() >= deadline:
                 why = _timeout_message(
                     len(calls) - len(waiting), len(calls), self._timeout_s, failures
@@ -686,7 +692,7 @@ class KVStoreClient:
                 wait_s_min.get(address, 0.0),
                 may_redirect=not failures,
             )
-            if failure is None:  # every call of the chunk has its final reply
+            if failure is None:  # all calls in this chunk are done, and none needs a retry
                 backoff = _backoff_delays()
                 failures.clear()
                 continue
@@ -712,13 +718,16 @@ class KVStoreClient:
         *,
         may_redirect: bool,
     ) -> KVError | None:
-        """Send the calls to one node, and pass each its reply. Return the failure, if any.
+        """Send the calls to one node, and record each reply in its ``Call``.
 
-        While connecting, the node may name another node as the primary. With ``may_redirect``,
-        nothing is sent then, and a NotPrimaryError is returned, because the primary answers faster.
+        Return the error that makes a retry necessary, or None if all calls are done.
+
+        With ``may_redirect``, if the node turns out to be a secondary while connecting, send
+        nothing and return a NotPrimaryError. The retry then goes to the primary, which answers
+        faster.
         """
         answered = 0
-        sent = 0  # how many calls may have reached the node
+        sent = 0  # the number of calls that the node may have received in full
         must_wait = not all(call.repeatable for call in calls)
         try:
             connection, primary = self._connect(caller, pool, address, deadline, wait_s_min)
@@ -726,10 +735,11 @@ class KVStoreClient:
                 self._release_connection(caller, pool)
                 pool.directory.on_redirect(primary)
                 return NotPrimaryError("", *primary)
-            if calls[0].more_replies:  # a transaction, which is always the only call
+            if calls[0].more_replies:  # the call is a transaction, which is never pipelined
                 hung_at = time.monotonic() + self._idle_timeout_s
                 connection.begin_transaction(min(deadline, hung_at))
-            sent = len(calls) - 1  # if sending fails, the last request is not complete
+            # If the send fails midway, the node may have received every request but the last.
+            sent = len(calls) - 1
             try:
                 connection.send(b"".join(call.data for call in calls), deadline)
             except ConnectionError:
@@ -776,19 +786,20 @@ class KVStoreClient:
         call = Call(OPEN_SESSION)
         self._run_with_retries(caller, [call], deadline)
         if isinstance(call.reply, KVError):
-            # It does not matter whether a session was opened. The write that needs it was never
-            # sent, so report a definite failure.
+            # Even if SESSION OPEN has an unknown outcome, the write that needs the session was
+            # never sent. So raise an error which says that nothing was done.
             raise call.reply if call.reply.definite else NoPrimaryError(str(call.reply))
         session = SessionHandle(expect_type(int, call.reply))
         if self._pool is not pool:
-            # The cluster was replaced meanwhile, and the session may belong to either cluster.
-            # Leave it unused, and it will expire.
+            # The client has switched to a new cluster meanwhile, and it is unknown which of the two
+            # clusters opened this session. Leave the session unused, and it will expire.
             return
         if pool.session is None:
             pool.session = session
         else:
-            # Another thread opened a session first, so close ours. This cannot use
-            # ``_close_session``, because that thread may have taken the only idle connection.
+            # Another thread opened a session first, so close ours. ``_close_session`` is not enough
+            # here, because it gives up if no connection is idle, and the other thread may be using
+            # the only one.
             close = Call([b"SESSION", b"CLOSE", b"%d" % session.id])
             self._run_with_retries(caller, [close], time.monotonic() + CLOSE_S_MAX)
 
@@ -818,15 +829,15 @@ class KVStoreClient:
         deadline: float,
         wait_s_min: float = 0.0,
     ) -> tuple[NodeConnection, Address | None]:
-        """Get a connection for the caller, and check that the node is alive and in our cluster.
+        """Get a connection to ``address``, and check that the node is alive and in our cluster.
 
-        Returns the connection, and the primary's address if the node has just named another node as
-        the primary. Raises OSError.
+        Return the connection and a redirect. The redirect is the primary's address if the check
+        shows that the primary is another node, and otherwise None. Raises OSError.
 
-        The kernel accepts connections even for a process that hangs. So a new connection is first
-        probed with CLUSTER, which is safe to repeat. So is an idle one, if the client's view of the
-        cluster is stale. ``wait_s_min`` is a lower limit for the timeouts of the connect and of the
-        probe.
+        The check is a CLUSTER request. A new connection needs it, because the kernel accepts
+        connections even for a hung process. A pooled connection gets it only when the client's list
+        of members is due for a refresh. ``wait_s_min`` raises the timeouts for connecting and for
+        the check.
         """
         directory = pool.directory
         connection = pool.take_idle(caller, address)
@@ -851,7 +862,7 @@ class KVStoreClient:
         return connection, view.primary if view.primary != address else None
 
     def _change_cluster(self, pool: ConnectionPool, view: ClusterView) -> None:
-        """Switch to a new cluster that has replaced ours at the same addresses (rule 4)."""
+        """Switch to a new cluster at our old cluster's addresses, for example after a restore."""
         directory = NodeDirectory(pool.directory.seeds)
         directory.update_view(view)
         self._replace_pool(pool, ConnectionPool(directory, pool.login))
@@ -860,8 +871,8 @@ class KVStoreClient:
     def _release_connection(self, caller: object, pool: ConnectionPool) -> None:
         """Return the caller's connection to the pool."""
         pool.release(caller)
-        # Check after the release, not before it. Otherwise another thread could close the client or
-        # replace the pool in between, and this connection would stay open.
+        # Another thread may have closed the client or replaced the pool, and then nobody else would
+        # close this connection. Checking before the release would leave a window for that race.
         if self._closed or self._pool is not pool:
             pool.close_idle()
 
@@ -870,7 +881,7 @@ class KVStoreClient:
 
 
 def _needs_session(waiting: Iterable[Call]) -> bool:
-    """Whether a write is among the calls that may be sent next."""
+    """Whether the next chunk of the pipeline may include a write, which needs a client session."""
     return any(call.in_session for call in itertools.islice(waiting, CHUNK_REQUESTS_MAX))
 
 
@@ -889,7 +900,7 @@ def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[
         for reply in replies:
             (refusals if isinstance(reply, KVError) else results).append(reply)
     except ConnectionError:
-        # If an error arrived first, it explains why the node closed the connection.
+        # If the node sent an error before it closed the connection, report that error instead.
         if not refusals:
             raise
     return refusals[:1] or results[more:]
@@ -898,9 +909,10 @@ def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[
 def _next_pipeline_batch(
     waiting: deque[Call], session: SessionHandle | None, caller: object
 ) -> list[Call]:
-    """Take from ``waiting`` as many calls as may be sent before replies are read.
+    """Remove the next chunk of calls from ``waiting``, and encode them for one pipelined send.
 
-    The result is empty if all remaining calls failed because their session has ended.
+    A write that can't be retried because its session has ended is failed and dropped. So the result
+    may be empty.
     """
     chunk: list[Call] = []
     size = 0
@@ -913,8 +925,8 @@ def _next_pipeline_batch(
             if not call.open:
                 waiting.popleft()
                 continue
-            # The first write has the lowest serial of this caller, because serials ascend in
-            # ``waiting``, and writes that have no serial yet come last.
+            # Tell the session the lowest serial number that this pipeline may still send. That is
+            # the number of its first write, because ``waiting`` is in sending order.
             first_unanswered = first_unanswered or session.begin(caller, call.serial)
             call.prepare(first_unanswered)
         size += len(call.data)

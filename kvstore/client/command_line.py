@@ -30,8 +30,8 @@ from kvstore.version import VERSION
 T = TypeVar("T")
 
 DEFAULT_HOST: Final = "127.0.0.1"
-# The empty login to which a URL's settings are added. Its database is -1, so that a URL that names
-# database 0 can be told from one that names none.
+# A blank login, which ``parse_endpoints`` fills in from a URL. The database is -1 to distinguish a
+# URL without a database from one that names database 0.
 _NOTHING_NAMED: Final = Login(database=-1)
 # Only these may be abbreviated, so that a new flag never makes an abbreviation ambiguous.
 _ABBREVIATED_FLAGS: Final = ("--help", "--version", "--demo", "--load", "--key-field", "--nodes")
@@ -40,7 +40,8 @@ _SWITCHES: Final = (
     *("--help", "--version", "-x", "--scan", "--tls", "--raw", "--no-raw"),
     *("--no-auth-warning", "-c", "-e"),
 )
-_FREE_TEXT_FLAGS: Final = ("-a", "--pass", "--pattern")  # their values may begin with a dash
+# The flags whose values may begin with a dash.
+_FREE_TEXT_FLAGS: Final = ("-a", "--pass", "--pattern")
 _PASSWORD_WARNING: Final = (
     "Warning: other users of this machine can see a password on the command line. "
     "Set KV_PASSWORD_FILE instead."
@@ -85,12 +86,14 @@ Exit status:
 def parse_command_line(
     arguments: Sequence[str], demos: Iterable[str]
 ) -> tuple[argparse.Namespace, Sequence[str]]:
-    """Return the parsed options, and the command that follows them.
+    """Return the parsed flags as a namespace, and the command that follows them.
 
-    Invalid arguments exit with status 2. Besides the flags, the options have these attributes:
-    ``nodes`` are the seed addresses, and ``login`` is the login for them. ``node`` is the address
-    given with -h, -p or -u, or None. ``has_default_nodes`` is true if neither a flag nor the
-    environment names a node.
+    Exits with status 2 if the arguments are invalid. The namespace also has these attributes:
+
+        nodes               the addresses to connect to at first
+        login               the credentials, TLS files and database
+        node                the address given with -h, -p or -u, or None
+        has_default_nodes   true if neither a flag nor the environment names a node
     """
     parser = _build_parser(demos)
     flags, command = _split_flags(arguments)
@@ -280,7 +283,8 @@ def _split_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
         name, equals, value = rest.pop(0).partition("=")
         if name.startswith("--") and not (name == "--key" and has_certificate):
             name = next((flag for flag in _ABBREVIATED_FLAGS if flag.startswith(name)), name)
-        is_joined = len(name) > 2 and not name.startswith("--")  # -p6380
+        # A short flag may be joined with its value, as in -p6380.
+        is_joined = len(name) > 2 and not name.startswith("--")
         if name == "-help" or (name == "-h" and not equals and not rest):
             flags.append("--help")
         elif equals or is_joined or name in _SWITCHES or not rest:
@@ -308,9 +312,10 @@ def _explain_unknown_flag(argument: str) -> str:
 
 
 def _checked_command(command: list[str]) -> list[str]:
-    """Return the command without a leading ``--``.
+    """Check the command that follows the flags, and return it without a leading ``--``.
 
-    Raises ValueError if the command seems to contain a misplaced flag, or begins with a URL.
+    Raises ValueError if it begins with a URL, or contains a flag such as --nodes, which belongs
+    before the command.
     """
     if command and command[0] == "--":
         command = command[1:]
@@ -347,9 +352,10 @@ def _check_action(options: argparse.Namespace, command: Sequence[str]) -> None:
 
 
 def _choose_nodes(options: argparse.Namespace) -> tuple[Address | None, list[str], Login]:
-    """Return the node given with -h, -p or -u, all seed addresses, and the URLs' login.
+    """Work out from the flags and the environment where to connect. Raises ValueError.
 
-    The node is None without those flags. Raises ValueError.
+    Return three values: the node named with -h, -p or -u (or None), all addresses to connect to at
+    first, and the login that was given in URLs.
     """
     address = Address(options.host or DEFAULT_HOST, options.port or DEFAULT_PORT)
     by_flag = {
@@ -405,5 +411,6 @@ def _choose_login(options: argparse.Namespace, in_url: Login) -> Login:
     if options.user:
         raise ValueError("--user needs a password: set KV_PASSWORD_FILE, or give -a")
     if options.url and in_url.user:
-        return replace(login, user="", password=in_url.user)  # redis://PASSWORD@HOST
+        # In redis://WORD@HOST, the word is a password, as it is for redis-cli.
+        return replace(login, user="", password=in_url.user)
     return login

@@ -66,8 +66,8 @@ def to_json(content: RdbValue) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value, _ in content),
-                # The loader rejects times before UNIX_MS_MIN as mistakes. Rounding them up is
-                # harmless, because the field has expired either way.
+                # Export no expiry earlier than UNIX_MS_MIN (1973), because the import would reject
+                # it as a mistake. Such a field has expired either way.
                 FIELD_EXPIRIES_FIELD: _pairs_to_json(
                     (name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms
                 ),
@@ -145,9 +145,9 @@ def _id_to_json(number: int) -> str:
 
 
 def from_json(kind: str, value: object, expiries: object = None) -> RdbValue:
-    """Parse a collection from the JSON field named ``kind``. Raises BadRequestError.
+    """Parse the JSON ``value`` as a collection of type ``kind``, such as "list" or "hash".
 
-    For a hash, ``expiries`` has the expiry times of its fields.
+    For a hash, ``expiries`` has the expiry times of its fields. Raises BadRequestError.
     """
     name = kind.replace("_", " ")
     if value in ([], {}) and kind != "stream":

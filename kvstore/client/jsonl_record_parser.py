@@ -1,11 +1,11 @@
 """Parses one line of a JSONL file into a key with its value, expiry and database.
 
-Rule 1: a known field is never ignored. If it cannot be applied, the line is refused with the
-reason.
-Rule 2: an unknown field is ignored, and the user gets a note. This includes names such as ``ttl``
-and ``db``, which may be the user's own data. Their note suggests the known field that may be meant.
+Rule 1: a known field, such as ``expires_ms``, is never ignored. If it cannot be applied, the line
+is refused with the reason.
+Rule 2: an unknown field is ignored with a warning. Even ``ttl`` and ``db`` are ignored, because
+they may be the user's own data, but the warning suggests ``expires_ms`` or ``database`` instead.
 
-``kvstore/manager/import_export.py`` writes such lines, and shows their forms.
+``kvstore/manager/import_export.py`` writes such lines, and has examples of them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ _OTHER_EXPIRY: Final = re.compile(
     r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
     r"(at|in|on|after|time|date|timestamp)?(ms|millis|milliseconds|s|secs?|seconds)?"
 )
-_EXACT_FLOAT_LIMIT: Final = 2**53  # from here on, one float stands for several whole numbers
+# From this magnitude on, a float can't represent every integer, so it may have been rounded.
+_EXACT_FLOAT_LIMIT: Final = 2**53
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
 
@@ -97,7 +98,8 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
     ) is not None:
         keys.add(binary_key)
     kinds = [kind for kind in _TYPES if kind in fields]
-    # A file that was exported from a table has a field for every type, and all but one are null.
+    # Ignore value fields that are null. A file that was exported from a database table has a column
+    # for every type ("list", "hash" and so on), and only one of them is filled in.
     kinds = [kind for kind in kinds if kind == "value" or fields[kind] is not None] or kinds
     if not keys or not kinds:
         has = ", ".join(map(preview, [*found][:5])) or "no fields"
@@ -112,7 +114,8 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         raise BadRequestError(
             f"value is {preview(fields[kind])}, but {filled[0]} is filled: remove one"
         )
-    # If the line has "value", fields such as "text" or "list" are taken to be the user's own data.
+    # If the line has "value", that is what is stored. Warn that fields such as "text" or "list" are
+    # ignored.
     notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
     _check_type(fields, kind, notes)
     if kind == "value":
@@ -139,8 +142,9 @@ def _extract_known_fields(
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
         field, resembles = _resolve_field_name(name)
-        # If a line has both "value" and a variant such as "Value", the variant is the user's own
-        # data.
+        # Ignore an unknown field. Also ignore a variant spelling such as "Value" if the line has
+        # the exact name "value" too. For options such as expires_ms, both spellings must agree
+        # instead.
         if field is None or (field != name and field in found and field not in _OPTIONS):
             hint = f" If it is meant as {resembles}, rename it." if resembles else ""
             notes.add(_ignored_field_note(name) + hint)
@@ -153,9 +157,10 @@ def _extract_known_fields(
 
 @lru_cache(1024)
 def _resolve_field_name(name: str) -> tuple[str | None, str]:
-    """Return the canonical field for a name, and a hint.
+    """Map a field name in the file to a known field, ignoring case and separators.
 
-    For an unknown name the field is None, and the hint names a similar known field, if any.
+    Return (field, "") for a known name. For an unknown name return (None, suggestion), where the
+    suggestion is a similar known field or "".
     """
     normalized = _SEPARATORS.sub("", name).lower()
     if normalized in _FIELDS:
@@ -219,7 +224,8 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
     if isinstance(key, float):
-        with suppress(ValueError):  # NaN and Infinity are refused below
+        # ``parse_number`` raises for NaN and Infinity. They remain floats, and are refused below.
+        with suppress(ValueError):
             number = lenient_json_parsers.parse_number(key)
             if abs(number) >= _EXACT_FLOAT_LIMIT:
                 raise BadRequestError(
@@ -259,7 +265,8 @@ def _parse_value(value: object, text: str, name: str, notes: set[str]) -> bytes:
             _FINITE_JSON.encode(value)
         except ValueError:
             notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
-        # Store the file's own spelling: Python would cut long decimals and make 1.10 into 1.1.
+        # Store the JSON text exactly as it is in the file. Encoding it again would round long
+        # decimals, and turn 1.10 into 1.1.
         return _raw_json_field_text(text, name).encode()
     if isinstance(value, float):
         value = FloatWithSourceText(_raw_json_field_text(text, name))

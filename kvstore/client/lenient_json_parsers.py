@@ -22,7 +22,8 @@ _URL_SAFE: Final = str.maketrans("-_", "+/")
 # The earliest accepted Unix time in milliseconds, which is in 1973. A smaller number is probably a
 # duration, or a Unix time in seconds.
 UNIX_MS_MIN: Final = 10**11
-_UNIX_S_MIN: Final = 10**9  # in 2001; as a duration it would be 31 years
+# A number from here (the year 2001) up to UNIX_MS_MIN is probably a Unix time in seconds.
+_UNIX_S_MIN: Final = 10**9
 
 
 class FloatLiteral(float):
@@ -38,7 +39,7 @@ class FloatLiteral(float):
 
 
 class _RepeatedNames(dict[str, Any]):
-    """A JSON object that has a name more than once. As a dict it has the last value of each."""
+    """A JSON object with duplicate names. The dict has the last values, and ``pairs`` has all."""
 
     def __init__(self, pairs: list[tuple[str, Any]]) -> None:
         super().__init__(pairs)
@@ -55,7 +56,8 @@ _DECODER: Final = json.JSONDecoder(parse_float=FloatLiteral, object_pairs_hook=_
 
 def parse_line(text: str) -> object:
     """Parse a line of JSON, keeping repeated names and float spellings. Raises ValueError."""
-    # Allow one more level for the line's own object, which wraps the value.
+    # The stored value may be nested DEPTH_MAX deep, and the line's ``{"key": ..., "value": ...}``
+    # adds one level.
     return parse_json(text, _DECODER, depth_max=DEPTH_MAX + 1)
 
 

@@ -142,9 +142,9 @@ def _convert_to_jsonl(file: BinaryIO, path: Path) -> BinaryIO | None:
                 for start, end in _object_spans(data):
                     target.write(_LINE_BREAK.sub(b" ", data[start:end]) + b"\n")
         except _StructureError as error:
-            # The file may be JSONL with a damaged line, so let the loader read it line by line.
-            # That cannot work for a multi-line array, which is recognized by a "[" at the end of a
-            # line.
+            # The file may be JSONL with one damaged line, so leave it to the loader, which skips
+            # bad lines. But if the damage is inside an array whose "[" ends a line, the file is a
+            # multi-line JSON array. That can't be read line by line, so raise an error.
             if error.array_start is None or _END_OF_LINE.match(data, error.array_start + 1) is None:
                 return None
             line = data[: error.at].count(b"\n") + 1

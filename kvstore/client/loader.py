@@ -1,9 +1,9 @@
-"""Loads a JSONL file or a dump of Redis, and resumes after an interruption.
+"""Loads a JSONL file or a Redis RDB dump into the cluster, and resumes after an interruption.
 
-After each batch, the loader saves a checkpoint beside the file: the offset, and a digest of all
-bytes before it. The next load of that file resumes there, however the previous one ended. The
-digest keeps it from resuming in a different file with the same name. Storing a batch twice is
-harmless.
+After each batch of keys, the loader saves a checkpoint beside the file. The next load of that file
+resumes at the checkpoint's offset. The checkpoint also has a hash of all bytes before that offset,
+so the load starts over if the file has changed. A batch that was interrupted is stored again, which
+is harmless.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ class LoadPosition:
     stored: int = 0
     bad: int = 0
     digest: str = ""  # digest of the file's bytes up to ``offset``
-    database: int = 0  # in an RDB dump, the database that is selected at ``offset``
+    # For an RDB dump: the database of the keys at ``offset``, as set by the last SELECTDB before
+    # it.
+    database: int = 0
 
     def save(self, path: Path) -> None:
         """Write the checkpoint. Raises LoadError."""
@@ -84,16 +86,18 @@ class LoadPosition:
 
 
 def database_count(status: Mapping[str, object]) -> int:
-    """Return the number of databases from a STATUS reply. Nodes before 0.6.0 omit it."""
+    """Return the number of databases in a STATUS reply, or the default if an old node omits it."""
     return int(str(status.get("databases", DATABASES)))
 
 
 def load(client: KVStoreClient, path: Path, key_field: str | None, report: Printer = print) -> bool:
-    """Store every line of the file, or every key of a dump of Redis; True if none was bad.
+    """Load a JSONL file or an RDB dump into the cluster. Return True if nothing was rejected.
 
-    A line is ``{"key": ..., "value": ...}``, or one of ``kv-cluster export``. With
-    ``key_field`` it is any object, which is stored whole under the value of that field. Raises
-    KVError if the cluster does not store a batch: call again to go on.
+    Each JSONL line is ``{"key": ..., "value": ...}``, or a line that ``kv-cluster export`` wrote.
+    With ``key_field``, a line can be any object. It is stored whole, and the value of that field is
+    its key.
+
+    Raises KVError if the cluster fails to store the keys. Calling again resumes the load.
     """
     report = safe_printer(report)
     progress_path = path.with_name(path.name + ".progress")
@@ -114,7 +118,9 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         advance = to_close.enter_context(
             _progress_meter(os.fstat(file.fileno()).st_size, position, report)
         )
-        position.save(progress_path)  # fail before storing any key if this is not writable
+        # Save a checkpoint now, so that a read-only directory fails the load before any key is
+        # stored.
+        position.save(progress_path)
         left_out = path.with_name(path.name + ".left-out.jsonl")
         if not position.bad:
             left_out.unlink(missing_ok=True)
@@ -125,7 +131,8 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         lines = _rdb_items(file, position) if is_dump else parsed
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
-            # A batch for a database that does not exist has no requests, so any client will do.
+            # If the cluster lacks this database, the batch's items are already marked as rejected
+            # and nothing is sent. Database 0 serves as a placeholder then.
             number = there if there < databases else 0
             is_long = len(batch[0].raw) > LOAD_BATCH_BYTES_MAX
             which = number, is_long
@@ -151,7 +158,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
 
 
 def _print_new_warnings(batch: Iterable[_LoadItem], noted: set[str], report: Printer) -> None:
-    """Show the notes that are not in ``noted`` yet, up to a limit, and add them to it."""
+    """Print each warning of this batch once. ``noted`` collects those already printed."""
     for note in sorted({note for line in batch for note in line.notes} - noted):
         if len(noted) > NOTES_SHOWN_MAX:
             return
@@ -195,13 +202,14 @@ def _seek_to_checkpoint(
 
 
 class _LoadItem(NamedTuple):
-    """One line of the file, or one key of a dump: how to store it, or what is wrong with it."""
+    """One line of a JSONL file or one key of an RDB dump, ready to be stored or rejected."""
 
     raw: bytes
     key: bytes = b""
     requests: Sequence[Request] = ()  # the requests that store the item, to be sent in order
     error_text: str = ""
-    database: int = 0  # in an RDB dump, database 0 is loaded into the client's database
+    # The target database. The keys of a dump's database 0 go into the client's selected database.
+    database: int = 0
     notes: frozenset[str] = frozenset()  # warnings for the user, each shown once
     name: str = ""  # names the item in errors; if empty, the line number is used
     keys: int = 1  # how many keys the item counts as: 0 for a function library
@@ -263,11 +271,12 @@ def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadI
 
 
 def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
-    """Group the items into batches, in order. No batch has a key twice.
+    """Group the items into batches, each of which is sent as one pipeline.
 
-    A failover may reorder the requests within a batch, and if several lines have the same key, the
-    last one must win. If a dump is damaged, RdbError is raised after all readable items were
-    yielded.
+    A repeated key starts a new batch. The last line for a key must win, but retries after a
+    failover may reorder the requests within a pipeline.
+
+    If a dump is damaged, all readable items are yielded before RdbError is raised.
     """
     batch: list[_LoadItem] = []
     keys: set[bytes] = set()
@@ -338,7 +347,10 @@ def _store_batch(
 
 
 def _append_rejects(left_out: Path, failures: Iterable[tuple[str, str]]) -> None:
-    """Append the rejected items, with the reasons. A batch that is retried is listed again."""
+    """Append each rejected item, with the reason, to the file ``left_out``.
+
+    If a load is interrupted and resumed, an item may be listed twice.
+    """
     with open(left_out, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         for name, why in failures:
             row = json.dumps({"name": name, "why": why}, ensure_ascii=False)

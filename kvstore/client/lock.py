@@ -30,14 +30,15 @@ from kvstore.protocol.replies import Reply
 from raft.util.aliases import alias_members
 from raft.util.clock import steady_ms
 
-# One renewal may fail, and the next still comes in time.
+# With three renewals per TTL, the lock survives one failed renewal.
 RENEWALS_PER_TTL: Final = 3
-# A waiting client polls the lock: soon at first, because most are held briefly, and then less often.
+# A waiting client polls the lock. The interval starts short, because most locks are held briefly,
+# and then grows.
 POLL_INTERVAL_S_MIN: Final = 0.001
 POLL_INTERVAL_S: Final = 0.1
 POLL_GROWTH: Final = 1.5
 
-Execute = Callable[..., Reply]  # KVStoreClient.execute
+Execute = Callable[..., Reply]  # the type of ``KVStoreClient.execute``
 
 
 class LockTimeoutError(KVError):
@@ -60,7 +61,8 @@ class Lock:
         self._ttl_ms = ttl_ms
         self._token = secrets.token_hex(16)
         self._process_id = os.getpid()
-        self._until_ms = 0.0  # the ``steady_ms`` time until which the lock is certainly held
+        # The lock is certainly held until this time, on the ``steady_ms`` clock.
+        self._until_ms = 0.0
         self._is_over = False
         self._stop: SimpleQueue[None] = SimpleQueue()
 
@@ -78,7 +80,8 @@ class Lock:
         if not self._set_key("NX"):
             return False
         reply = self._execute("GETS", self.name)
-        # The key may be gone already: somebody deleted it, or a failover took longer than its TTL.
+        # The lock may already be lost since the SET: somebody deleted the key, or it expired during
+        # a failover.
         if not isinstance(reply, list) or reply[0] != self._token.encode():
             return False
         self.fence = reply[1]
@@ -93,7 +96,7 @@ class Lock:
         return True
 
     def _release(self) -> bool:
-        """Release the lock; returns whether it was held until now."""
+        """Release the lock. Return False if it had already been lost."""
         was_held = self.is_held()
         self._is_over = True
         if os.getpid() != self._process_id:
@@ -118,7 +121,9 @@ class Lock:
             else:
                 return
             due_ms = steady_ms() + interval_ms
-            with suppress(KVError):  # the next renewal may still come in time
+            # Ignore a failed renewal, because the next one may still succeed before the lock
+            # expires.
+            with suppress(KVError):
                 if not self._set_key("IFEQ", self._token):
                     self._is_over = True
 
@@ -135,7 +140,8 @@ def hold_lock(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterat
     finally:
         was_held = lock._release()
         if renewer.is_alive():
-            # A renewal in flight finds the key gone, or another holder's, and does nothing.
+            # A renewal that is still in flight can't bring the released lock back, because it sets
+            # the key only if the key still holds our token.
             renewer.join()
     if not was_held:
         raise LockLostError(f"the lock {name!r} was lost before the work under it had ended")

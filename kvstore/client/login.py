@@ -41,8 +41,8 @@ class TlsFileError(AccessError):
 class Login:
     """A client's credentials, TLS files and database.
 
-    ``user`` logs in with ``password`` or ``password_file``. With ``speaks_tls``, ``authority`` is the CA's
-    file, and ``certificate`` and ``key`` are the client's own.
+    The password is given either directly or as ``password_file``. For TLS, ``authority`` is the CA
+    certificate, and ``certificate`` and ``key`` identify the client.
     """
 
     user: str = ""
@@ -91,7 +91,7 @@ class Login:
 
     @property
     def words(self) -> list[bytes]:
-        """The arguments of AUTH, or an empty list without a password. Raises PasswordFileError."""
+        """The AUTH request to send, or [] if there is no password. Raises PasswordFileError."""
         password = self.password
         if not password and self.password_file is not None:
             password = read_passwords(self.password_file)[0]
@@ -120,8 +120,8 @@ class Login:
     def _tls_context(self) -> ssl.SSLContext:
         """Build the client's TLS context. Raises TlsFileError if a file is missing or unusable."""
         try:
-            # Load the CA into a throwaway context first, because ``load_authority`` gives a clearer
-            # error.
+            # Check the CA file with ``load_authority`` first, because its error message is clearer
+            # than that of ``create_default_context``.
             if self.authority is not None:
                 load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)
             context = ssl.create_default_context(cafile=self.authority)

@@ -53,17 +53,17 @@ def execute_at(client: KVStoreClient, node: Address, argv: Argv) -> Reply:
 
 
 def monitor(client: KVStoreClient, node: Address | None, argv: Argv) -> Iterator[Reply]:
-    """Yield a line for each request that ``node`` receives. Raises KVError.
+    """Run MONITOR on ``node``, or on the primary if it is None, and yield its output lines.
 
-    If ``node`` is None, monitor the primary.
+    Raises KVError.
     """
     with closing(client.open_connection(node)) as connection:
         try:
             connection.send(encode_request(argv), time.monotonic() + REPLY_TIMEOUT_S)
             while True:
                 lines: list[Reply] = []
-                # Do not probe a silent node with PING, as a subscription does, because the PING
-                # would show up in every monitor's output.
+                # Just keep waiting if the node is silent. Checking it with PING would add a line to
+                # the output of every monitor.
                 with suppress(TimeoutError):
                     lines = connection.pushes(REPLY_TIMEOUT_S)
                 for line in lines:

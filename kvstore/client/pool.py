@@ -1,8 +1,10 @@
-"""The client library's connection pool, and its view of the cluster's nodes.
+"""The client library's connection pool, and its list of the cluster's nodes.
 
-This module uses no locks, because they are unsafe with forks and signal handlers (rule 6 in
-``kvstore/client/client.py``). Each step on shared data is one atomic operation of a builtin type. A
-*caller* is a token object that identifies one call of the client while it is in progress.
+This module uses no locks, because they are unsafe with forks and signal handlers. Instead, each
+step on shared data is one atomic operation of a builtin type.
+
+Many methods take a ``caller``. That is a plain ``object()`` which ``KVStoreClient`` creates for
+each call, and which the pool uses as the key for that call's connection.
 """
 
 from __future__ import annotations
@@ -40,13 +42,13 @@ JSONValue = None | bool | int | float | str | Sequence["JSONValue"] | Mapping[st
 
 T = TypeVar("T")
 
-# Connect timeouts. The short one is enough for a live host anywhere on earth. The long one also
-# allows for a lost packet, and is used for a node that has failed before. Both are short because
-# advertised addresses that this client cannot reach (behind NAT, in Docker or Kubernetes) often do
-# not answer at all.
+# The connect timeouts. The minimum is enough for a round trip to anywhere on earth. The maximum
+# also allows for one lost packet, and is used for a node that has failed before. Longer timeouts
+# would waste time on addresses behind NAT, Docker or Kubernetes, which often never answer.
 CONNECT_S_MIN: Final = 0.5
 CONNECT_S_MAX: Final = 1.5
-# A node that did not answer is skipped for this many times as long as the attempt took.
+# After a node fails to answer, it is skipped for SKIP_FACTOR times the duration of the failed
+# attempt.
 SKIP_FACTOR: Final = 4
 VIEW_AGE_S_MAX: Final = 1.0
 RECEIVE_BYTES: Final = 64 * 1024
@@ -139,7 +141,7 @@ class NodeConnection:
         return []
 
     def ask(self, argv: Sequence[bytes], deadline: float) -> Reply:
-        """The reply to one request. Raises OSError."""
+        """Send one request and return its reply. Raises OSError."""
         self.send(encode_request(argv), deadline)
         (reply,) = self.replies(1, math.inf, deadline)
         return reply
@@ -147,8 +149,8 @@ class NodeConnection:
     def begin_transaction(self, deadline: float) -> None:
         """Send MULTI and wait for its reply. Raises OSError, or KVError if it is refused.
 
-        MULTI is not pipelined, because after a refusal the following commands would run outside a
-        transaction.
+        If the transaction's commands were sent without waiting and MULTI was refused, they would
+        run outside a transaction.
         """
         reply = self.ask([b"MULTI"], deadline)
         if isinstance(reply, KVError):
@@ -158,7 +160,7 @@ class NodeConnection:
         self._socket.close()
 
     def shutdown(self) -> None:
-        """Shut the socket down, which wakes a thread that waits for a reply."""
+        """Shut the socket down, to wake up another thread that is blocked reading from it."""
         shutdown_socket(self._socket)
 
 
@@ -184,7 +186,11 @@ class ClusterView(NamedTuple):
 
     @classmethod
     def parse(cls, reply: Reply) -> ClusterView:
-        """Parse the reply to CLUSTER. Raises ConnectionError, or AccessError if access is denied."""
+        """Parse a node's reply to the CLUSTER command.
+
+        Raises AccessError if access is denied, MovedAwayError if the keys have migrated to another
+        store, and ConnectionError for any other unusable reply.
+        """
         if type(reply) is AccessError:
             needed = "KV_PASSWORD_FILE to the name of a file that has the password"
             if error_kind(reply) is ErrorKind.TLS_REQUIRED:
@@ -223,8 +229,8 @@ class NodeDirectory:
     """The nodes of one cluster, and which one is probably the primary. Thread-safe."""
 
     def __init__(self, seeds: Sequence[Address]) -> None:
-        # The addresses that the user gave. They are always kept, in case the learned ones are
-        # wrong.
+        # The addresses that the user configured. They are never dropped, because the addresses that
+        # the cluster reports may be unreachable from here.
         self.seeds = tuple(seeds)
         self._view: ClusterView | None = None  # the latest view; None until a node has answered
         self._learned_s = -math.inf  # the monotonic time at which the view was received
@@ -235,18 +241,25 @@ class NodeDirectory:
         self._round_robin = itertools.count()
 
     def nodes(self) -> list[Address]:
-        """Return all known addresses. The seeds come first, as they were chosen for this client."""
+        """Return the addresses that the user configured, followed by those the cluster reported."""
         members = self._view.members if self._view is not None else ()
         return list(dict.fromkeys((*self.seeds, *members)))
 
     def watch_candidate_order(self) -> list[Address]:
-        """All addresses in random order, with the primary and unreachable nodes last."""
+        """Return all addresses in the order in which ``watch`` should try them.
+
+        The order is random, except that the primary comes after the secondaries, and unreachable
+        nodes come last.
+        """
         nodes = self.nodes()
         random.shuffle(nodes)
         return sorted(nodes, key=lambda node: (node in self._unreachable, node == self._primary))
 
     def pick_node(self, asked: Container[Address]) -> Address:
-        """The node to try next, given that those in ``asked`` have failed."""
+        """Return the node to try next, preferably the primary.
+
+        ``asked`` has the nodes at which the current request has already failed.
+        """
         primary, nodes = self._primary, self.nodes()
         if primary is not None and primary not in self._unreachable:
             return primary
@@ -262,11 +275,14 @@ class NodeDirectory:
         return due[next(self._round_robin) % len(due)]
 
     def update_view(self, view: ClusterView) -> None:
-        """Adopt a node's view. Raises ConnectionError if it is of another cluster."""
+        """Store the membership that a node has reported.
+
+        Raises ConnectionError if that node belongs to no cluster, or not to this client's.
+        """
         if not view.cluster_id:
             raise ConnectionError("it has joined no cluster yet")
-        # Two threads may make their first contact with nodes of different clusters. The first
-        # thread to get here decides the cluster, and the other one fails the check below.
+        # The first node that answers decides which cluster this client belongs to. If two threads
+        # race here with nodes of different clusters, the loser fails the check below.
         if self._view is None:
             self._view = view
         if self._view.cluster_id != view.cluster_id:
@@ -279,16 +295,17 @@ class NodeDirectory:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the view is due for a refresh. Membership can change while connections last."""
+        """Whether the list of members is old enough that a node should be asked for it again."""
         return time.monotonic() - self._learned_s > VIEW_AGE_S_MAX
 
     def is_replaced_by(self, view: ClusterView) -> bool:
-        """Whether ``view`` shows a new cluster that has replaced ours at the same addresses.
+        """Whether ``view`` describes a new cluster that has taken over our cluster's addresses.
 
-        That is the case if the other cluster has a primary, and has members at more than half of
-        our voters' addresses.
+        That happens after a restore, for example. The new cluster must have a primary, and members
+        at more than half of our voters' addresses.
         """
-        # Require a primary, because a leftover node of an earlier cluster lists the same addresses.
+        # A single leftover node of an old cluster may list the same addresses too. But it has no
+        # primary, so it is not mistaken for a new cluster.
         ours = self._view
         if ours is None or ours.cluster_id == view.cluster_id or view.primary is None:
             return False
@@ -306,7 +323,7 @@ class NodeDirectory:
         return self._answer_s.get(address, 0.0)
 
     def mark_reachable(self, address: Address, waited_s: float = 0.0) -> None:
-        """Record that the node answers, whatever its role."""
+        """Record that the node has answered after ``waited_s``, so that it is no longer skipped."""
         self._answer_s[address] = waited_s
         self._unreachable.pop(address, None)
 
@@ -315,7 +332,7 @@ class NodeDirectory:
         self.on_failure(address)
 
     def on_served(self, address: Address) -> None:
-        """Prefer this node for the next request, even if other nodes name another address."""
+        """Record that this node has served a request, and send the next request there too."""
         self._primary = address
 
     def on_redirect(self, primary: Address) -> None:
@@ -327,10 +344,10 @@ class NodeDirectory:
 
 
 class ConnectionPool:
-    """The connections of one process to one cluster, and its client session there.
+    """One process's connections to a cluster, and the client session for its writes.
 
-    The client creates a new pool after a fork, and when its cluster is replaced. Invariant: a
-    connection is either idle, or in use by one caller, or about to be closed.
+    ``KVStoreClient`` creates a new pool after a fork, and when it switches to another cluster. A
+    connection is never in use by two calls at once.
     """
 
     def __init__(self, directory: NodeDirectory, login: Login) -> None:
@@ -340,15 +357,17 @@ class ConnectionPool:
         self.session: SessionHandle | None = None
         # A stack of idle connections for each node. It grows to at most one connection per thread.
         self._idle: dict[Address, list[NodeConnection]] = {}
-        self._in_use: dict[object, NodeConnection] = {}  # keyed by the caller's token
-        # Avoids a ResourceWarning, even at exit, if the client is never closed.
+        # The connections in use, each keyed by the ``caller`` object of the call that uses it.
+        self._in_use: dict[object, NodeConnection] = {}
+        # Close the sockets at garbage collection or exit if the user never closes the client.
+        # Otherwise Python would emit a ResourceWarning.
         weakref.finalize(self, _close_idle, self._idle)
 
     def take_idle(self, caller: object, address: Address) -> NodeConnection | None:
         """Hand an idle connection to the caller for exclusive use. Return None if there is none."""
         stack = self._idle.get(address, [])
         while stack:
-            with suppress(IndexError):  # another thread took the last one
+            with suppress(IndexError):  # another thread may have emptied the stack just now
                 connection = self._in_use[caller] = stack.pop()
                 if connection.is_usable():
                     return connection
@@ -360,8 +379,8 @@ class ConnectionPool:
         try:
             connection = self._in_use[caller] = NodeConnection(address, timeout_s, self.login)
         except KVError as error:
-            # A node that is starting or has too many clients refuses the login. Report that as a
-            # connection error, so that another node is tried.
+            # A node also refuses logins while it is starting or has too many clients. Turn such a
+            # temporary refusal into a ConnectionError, so that the client tries another node.
             if not (error.retryable or _is_too_many_clients(error)):
                 raise
             raise ConnectionError(f"the node refuses to serve: {error}") from error
@@ -369,14 +388,15 @@ class ConnectionPool:
 
     def release(self, caller: object) -> None:
         """Return the caller's connection to the pool, after all its replies were read."""
-        # An interrupt between the two steps loses the connection. In the other order, it could give
-        # one connection to two callers.
+        # Remove the connection from ``_in_use`` before adding it to ``_idle``. A KeyboardInterrupt
+        # in between then merely loses the connection. In the other order, it could leave the
+        # connection in both, where two calls could use it at once.
         connection = self._in_use.pop(caller, None)
         if connection is not None:
             self._idle.setdefault(connection.address, []).append(connection)
 
     def discard(self, caller: object) -> None:
-        """Close the connection that the caller has in use, if any."""
+        """Close the caller's connection, if it has one, instead of returning it to the pool."""
         connection = self._in_use.pop(caller, None)
         if connection is not None:
             connection.close()
@@ -386,7 +406,7 @@ class ConnectionPool:
         return self._in_use.pop(caller)
 
     def release_caller_resources(self, caller: object) -> None:
-        """Clean up after the caller's request, however it ended."""
+        """Clean up after a call: close any connection it still holds, and tell the session."""
         self.discard(caller)
         session = self.session  # read once, because another thread may set it to None
         if session is not None:
@@ -396,7 +416,7 @@ class ConnectionPool:
         _close_idle(self._idle)
 
     def close_after_fork(self) -> None:
-        """Close a forked child's copies of the sockets. The parent's connections stay open."""
+        """In a forked child, close the inherited sockets. They stay open in the parent."""
         self.close_idle()
         for caller in self._in_use.copy():
             self.discard(caller)
@@ -413,7 +433,10 @@ def _close_idle(idle: dict[Address, list[NodeConnection]]) -> None:
 
 
 def expect_type(kind: type[T], reply: Reply) -> T:
-    """Return the reply if it has this type. Otherwise raise it, or a ProtocolError."""
+    """Return ``reply`` if it is of type ``kind``.
+
+    An error reply is raised, and a reply of any other type raises ProtocolError.
+    """
     if not isinstance(reply, kind):
         if isinstance(reply, KVError):
             raise reply

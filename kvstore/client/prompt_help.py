@@ -34,9 +34,9 @@ EXAMPLES: Final = {
 
 
 def help_text(name: str | None, *, on_terminal: bool = False) -> str:
-    """Return the help for a command, a group or ``ALL``.
+    """Return the output of ``HELP name``, where the name is a command, a group or ``ALL``.
 
-    Without a name, a terminal gets the everyday commands, and a script gets all commands.
+    A bare HELP lists only the most common commands on a terminal, and all commands otherwise.
     """
     if name is None and on_terminal:
         return _list_everyday_commands()

@@ -28,7 +28,8 @@ class PromptTransaction:
     """The transaction that is being typed, if any."""
 
     def __init__(self) -> None:
-        self.queued: list[Argv] | None = None  # None outside of MULTI
+        # The commands that were typed since MULTI, or None outside a transaction.
+        self.queued: list[Argv] | None = None
         self._watching: NodeConnection | None = None
         self._abort_reason = ""
 
@@ -41,7 +42,10 @@ class PromptTransaction:
         return self.queued is not None or name in TRANSACTION_COMMANDS
 
     def execute(self, client: KVStoreClient, argv: Argv) -> Reply:
-        """The reply to a command that ``handles`` accepts. Raises KVError."""
+        """Execute WATCH, UNWATCH, MULTI, EXEC or DISCARD, or queue a command after MULTI.
+
+        Return the reply. Raises KVError.
+        """
         name = argv[0].decode(errors="replace").upper()
         if name == "WATCH" and self.queued is None:
             return self._watch(client, argv)
@@ -66,7 +70,7 @@ class PromptTransaction:
             self.reset()
 
     def on_refused_line(self, line: str = "") -> None:
-        """Make the next EXEC fail if the refused line was inside MULTI, or was a WATCH."""
+        """Handle an invalid input line: if it is inside MULTI or is a WATCH, make EXEC fail."""
         if self.queued is not None:
             self._abort_reason = "of previous errors"
         elif line.lstrip().upper().startswith("WATCH"):
@@ -79,8 +83,8 @@ class PromptTransaction:
         self.queued, self._watching, self._abort_reason = None, None, ""
 
     def _watch(self, client: KVStoreClient, argv: Argv) -> Reply:
-        # Set the abort reason first and restore it on success. Then EXEC fails after any
-        # interruption of this WATCH, including Ctrl-C.
+        # Mark the transaction as aborted until this WATCH has succeeded. So if WATCH fails in any
+        # way, even by Ctrl-C, a later EXEC fails instead of running unprotected.
         before, self._abort_reason = self._abort_reason, "WATCH has failed"
         self._watching = self._watching or client.open_connection()
         try:

@@ -81,15 +81,16 @@ def interact(
     node: Address | None = None,
     is_legacy_script: bool = False,
 ) -> None:
-    """Send each line and show its reply, until ``quit`` or the last line. Errors do not stop it.
+    """Run the prompt: execute each line and show its reply or error, until QUIT or the last line.
 
-    If ``lines`` is None, they are read from the terminal. ``is_legacy_script`` is for lines that
-    are piped into ``--demo interactive``. In that mode a hash is shown as a flat list, and
-    SUBSCRIBE is refused because it would never end. Node-specific commands such as INFO go to
-    ``node``, or to the primary if it is None.
+    If ``lines`` is None, they are read from the terminal. Commands about one node, such as INFO, go
+    to ``node``, or to the primary if it is None.
+
+    ``is_legacy_script`` means that the lines are piped into ``kv-client --demo interactive``. A
+    hash is then shown as a flat list, and SUBSCRIBE is refused because it would never end.
     """
-    # The commands whose replies are shown as name-value pairs. Piped input gets fewer of them, to
-    # stay compatible with scripts that parse the output.
+    # Choose the commands whose replies are shown as "name: value" lines. With piped input that is
+    # at most HGETALL, because existing scripts parse the other replies as flat lists.
     paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
     on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
@@ -121,14 +122,14 @@ def interact(
 
 
 class _PromptState:
-    """The prompt's current client, which has the user and the database, and its transaction."""
+    """The state that the prompt keeps between commands: its client and any open transaction."""
 
     def __init__(
         self, client: KVStoreClient, node: Address | None, clients_to_close: ExitStack
     ) -> None:
         self.client = client
         self.node = node
-        self._node_was_asked = False  # whether the last command was sent directly to ``node``
+        self._node_was_asked = False  # whether the last command bypassed ``client`` for ``node``
         self.transaction = PromptTransaction()
         self._clients_to_close = clients_to_close
 
@@ -219,7 +220,9 @@ def _execute_and_format(
         shown = _red("(cancelled: if this was a write, it may have been done)")
     elapsed_ms = (time.monotonic() - started_s) * 1000
     if session.transaction.queued is not None:
-        return shown  # the command was only queued locally, so there is no node to show
+        # Inside MULTI, commands are only queued locally. No node has answered, so omit the line
+        # with the node and the time.
+        return shown
     return f"{shown}\n  [{escaped(session.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
 
 
@@ -302,7 +305,7 @@ def lines_from_terminal(
     session: PromptSession[str] = PromptSession(
         history=history,
         completer=NestedCompleter.from_nested_dict(completions()),
-        # Otherwise a completion that is being looked up swallows the Tab key.
+        # With completion while typing, a press of Tab is lost if a lookup is already running.
         complete_while_typing=False,
     )
     output("HELP lists the commands, Tab completes them, Ctrl-D quits.")
@@ -323,7 +326,8 @@ def lines_from_terminal(
 
 # ---- Reading a line ------------------------------------------------------------------------------
 
-# The options of SET, from its usage, and whether an argument follows: EX has one, NX has none.
+# Maps each option of SET to whether it takes an argument, as EX does and NX does not. The options
+# are extracted from SET's usage text.
 _SET_OPTIONS: Final = {
     name: bool(argument)
     for name, argument in re.findall(r"([A-Z]{2,})( [a-z]+)?", COMMANDS["SET"].usage[len("SET") :])
@@ -342,7 +346,8 @@ def parse_line(line: str) -> list[bytes]:
         strip_bom(data)
     except ValueError as error:
         raise BadRequestError(str(error)) from None
-    # The leading space keeps a line such as "GET / HTTP/1.1" from being taken for an HTTP request.
+    # ``split_line`` rejects a line that looks like an HTTP request, such as "GET / HTTP/1.1". The
+    # leading space bypasses that check.
     argv = split_line(b" " + data, is_typed=True)
     command = unwrap_session(argv) if argv else argv
     if not command or (command[0].upper(), len(command)) not in ((b"SET", 3), (b"CAS", 4)):
@@ -433,7 +438,9 @@ def _value_to_store(value: str) -> bytes:
     if token.startswith("'"):
         return unquoted
     text = json_or_text(data)
-    if text == token:  # JSON lacks some escapes of the plain-text protocol, such as \\x00
+    # If the quoted text is not valid JSON, for example because of an escape such as \x00, unescape
+    # it by the rules of the plain-text protocol instead.
+    if text == token:
         text = unquoted.decode("utf-8", "surrogateescape")
     return text_or_json_bytes(text)
 
@@ -452,7 +459,10 @@ def format_reply_to(
     *,
     on_terminal: bool = False,
 ) -> str:
-    """Format the reply to ``argv`` for display."""
+    """Format the reply to the request ``argv`` for display.
+
+    ``paired`` lists the commands whose replies are shown as "name: value" lines.
+    """
     if on_terminal and argv[0].upper() == b"STATUS" and isinstance(reply, bytes):
         status = json_or_text(reply)
         if isinstance(status, dict):  # within MULTI, the reply is QUEUED
@@ -489,7 +499,7 @@ def _annotate_reply(argv: Argv, reply: Reply, paired: Collection[bytes] = _MAP_C
 
 
 def _as_map(reply: Reply) -> Reply:
-    """A flat list of names and values as a map; a list of such lists as a list of maps."""
+    """Convert ``[name, value, ...]`` to a dict, or a list of such lists to a list of dicts."""
     if not isinstance(reply, list) or not reply:
         return reply
     if isinstance(reply[0], list):
@@ -518,7 +528,7 @@ def format_reply(reply: Reply) -> str:
         case DeduplicatedReply():
             return format_reply(reply.reply)
         case EncodedReply() | LazyReply() | ChunkedList():
-            return repr(reply)  # these types occur only inside a server
+            return repr(reply)  # never reached in practice: only a server creates these types
         case dict():
             return "\n".join(_format_field(key, value) for key, value in reply.items())
         case _:
@@ -527,12 +537,12 @@ def format_reply(reply: Reply) -> str:
 
 
 def _hanging(label: str, text: str) -> str:
-    """The text after its label, with all lines aligned."""
+    """Prefix the text with ``label``, and indent its further lines by the label's width."""
     return label + indent(text, " " * len(label)).lstrip()
 
 
 def _format_field(name: bytes, value: Reply) -> str:
-    """An entry of a map. A list stands below its name."""
+    """Format one entry of a map as "name: value". A list is indented below the name instead."""
     if isinstance(value, list) and value:
         return f"{_format_item(name)}:\n{indent(format_reply(value), '   ')}"
     return f"{_format_item(name)}: {_format_item(value)}"
@@ -554,7 +564,8 @@ def _format_value(stored: bytes) -> str:
         return value.rstrip() if "\n" in value else json.dumps(value, ensure_ascii=False)
     text = stored.decode()
     if isinstance(value, dict):
-        # Python may spell a number differently (1.1 for 1.10). Then show what is stored.
+        # Pretty-print the object only if that changes nothing but whitespace. Python may rewrite
+        # numbers, such as 1.10 to 1.1, and the user should see what is really stored.
         pretty = json.dumps(value, ensure_ascii=False, indent=2)
         if _BLANKS_IN_JSON.sub(r"\1", pretty) == _BLANKS_IN_JSON.sub(r"\1", text):
             return pretty

@@ -24,7 +24,8 @@ from kvstore.settings.address import Address
 EXIT_FAILED: Final = 1
 EXIT_NIL: Final = 3
 EXIT_OUTCOME_UNKNOWN: Final = 4
-SCAN_COUNT_DEFAULT: Final = 1000  # with redis-cli's 10, nearly all time would go into round trips
+# The COUNT for --scan. With redis-cli's default of 10, round trips would take nearly all the time.
+SCAN_COUNT_DEFAULT: Final = 1000
 # Commands that would have no effect as the only command of a run, each with advice for the user.
 NEED_PROMPT: Final = {
     **dict.fromkeys(TRANSACTION_COMMANDS, "type a transaction at the prompt, or pipe its lines in"),
@@ -34,9 +35,9 @@ NEED_PROMPT: Final = {
 
 
 def run_command(client: KVStoreClient, argv: Argv, node: Address | None, *, is_raw: bool) -> int:
-    """Send the command and print its reply; returns the exit status.
+    """Send the command, print its reply, and return the exit status.
 
-    A node-specific command such as INFO goes to ``node``, or to the primary if it is None.
+    A command about one node, such as INFO, goes to ``node``, or to the primary if it is None.
     """
     name = argv[0].decode(errors="replace").upper()
     try:
@@ -55,7 +56,8 @@ def run_command(client: KVStoreClient, argv: Argv, node: Address | None, *, is_r
         print_error("\n  ".join([format_reply(error), *advice]))
         return EXIT_OUTCOME_UNKNOWN if isinstance(error, OutcomeUnknownError) else EXIT_FAILED
     if name == "CLIENT" and isinstance(reply, bytes) and is_raw:
-        _show([*reply.splitlines()], None)  # one line for each client, so that `wc -l` counts them
+        # Print CLIENT LIST without a final blank line, so that `wc -l` counts the clients.
+        _show([*reply.splitlines()], None)
     elif is_raw:
         _show(reply, None)
     else:
@@ -79,7 +81,10 @@ def scan_keys(
 
 
 def _show(reply: Reply, formatted: str | None) -> bool:
-    """Print ``formatted``, or the raw reply if it is None. Return False if the pipe is closed."""
+    """Print ``formatted`` if it is given, and otherwise the raw bytes of ``reply``.
+
+    Return False if standard output is a pipe whose reader has gone.
+    """
     try:
         if formatted is not None:
             print_text(formatted)

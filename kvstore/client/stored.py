@@ -1,7 +1,7 @@
 """Python views of hashes, lists and sets: ``KVStoreClient.hash_at``, ``list_at``, ``set_at``.
 
-Each operation is one request, and nothing is cached. So several applications may change a
-collection at the same time. Elements are JSON values, as in ``KVStoreClient.set``.
+Nothing is cached, so several applications may change a collection at the same time. Most operations
+are a single request. Elements are JSON values, as in ``KVStoreClient.set``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
 
-# A member of a set: the hashable JSON values.
+# The types that a set member can have: all JSON values except lists and objects.
 Member = str | int | float | bool | None
 
 
@@ -214,7 +214,9 @@ class StoredSet(MutableSet[Member]):
 
     @classmethod
     def _from_iterable(cls, members: Iterable[Member]) -> set[Member]:  # type: ignore[override]
-        return set(members)  # the operators & | - ^ return an ordinary local set
+        # The operators & | - ^ build their result with this method. It is an ordinary Python set,
+        # which is not stored in the cluster.
+        return set(members)
 
     def __contains__(self, member: object) -> bool:
         stored = text_or_json_bytes(cast("Member", member))

@@ -41,7 +41,10 @@ def subscribe(client: KVStoreClient, argv: Argv) -> Iterator[Reply]:
 
 
 def _pushes(connection: NodeConnection, argv: Argv) -> Iterator[Reply]:
-    """Subscribe on this connection. Raises OSError when it is lost."""
+    """Send the subscribe command ``argv``, and yield the messages that arrive.
+
+    Raises OSError when the connection is lost.
+    """
     connection.send(encode_request(argv), time.monotonic() + IDLE_S)
     while True:
         try:

@@ -40,14 +40,18 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
 def split_restore_payload(
     key: bytes, content: RdbValue, expires_ms: int
 ) -> tuple[bytes, list[Request]]:
-    """The payload for RESTORE, and the requests that add the rest. Raises TooLargeError."""
+    """Split a collection that may be too large for a single RESTORE. Raises TooLargeError.
+
+    Return the RESTORE payload for the first part, and the requests, such as RPUSH, that add the
+    remaining elements.
+    """
     first: RdbValue
     if isinstance(content, StreamValue):
         first, requests = _stream_in_chunks(key, content)
     else:
         first, *others = [*_split_into_chunks(content)] or [content]
-        # Split again in sorted order. Then each chunk goes to the end of the collection, which is
-        # faster.
+        # If several chunks are needed, sort the elements and split them again. The server can then
+        # append each chunk to the collection, which is faster than inserting all over it.
         if others:
             first, *others = _split_into_chunks(canonical_form(content))
         requests = [_request_to_add(key, chunk) for chunk in others]
@@ -109,7 +113,7 @@ _SCRIPT_BYTES: Final = 256 * 1024  # keeps each script short, because it delays 
 
 
 def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, list[Request]]:
-    """The first chunk of a stream, and the requests that add the rest."""
+    """Split a large stream into a first part for RESTORE, and EVAL requests that add the rest."""
     size_bytes = count = 0
     for _, args in stream.entries:
         size_bytes += sum(map(len, args)) + _ELEMENT_BYTES * len(args)
@@ -133,7 +137,10 @@ def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
 
 
 def _stream_remainder_commands(key: bytes, stream: StreamValue, count: int) -> Iterator[Request]:
-    """The commands that complete a stream after ``count`` entries, as in Redis' AOF rewrite."""
+    """Yield the commands that complete a stream whose first ``count`` entries are stored already.
+
+    They add the other entries, the metadata and the consumer groups, as Redis' AOF rewrite does.
+    """
     for number, args in stream.entries[count:]:
         yield "XADD", key, format_id(number), *args
     deleted_id = format_id(stream.deleted_id_max)

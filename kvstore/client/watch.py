@@ -1,10 +1,12 @@
-"""``KVStoreClient.watch``: an ordered stream of key changes.
+"""``KVStoreClient.watch``: an ordered stream of key changes, like a watch in etcd.
 
-Rule 1: each change is delivered once and in order, across failovers and node restarts. All nodes
-have the same revisions, so after a lost connection the stream resumes on another node, from the
-last revision received.
-Rule 2: a node may lack the changes after that revision, for example because it has just started, or
-its version may not support FOLLOW. That is an error only if every node refuses.
+The stream comes from the server's FOLLOW command. Its position is a *revision*, a counter that each
+write increments and that is the same on all nodes.
+
+Rule 1: each change is delivered once and in order, across failovers and node restarts. After a lost
+connection, the stream resumes on another node from the last revision received.
+Rule 2: a node may refuse, because it has not kept the changes since that revision or is too old to
+support FOLLOW. The caller gets an error only if no other node can serve the watch.
 Rule 3: the primary is the busiest node, so it is tried last.
 
 Each watch has its own connection, and starts no thread.
@@ -27,9 +29,10 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 
-# A node reports its revision every 5 s. After this much silence the watch tries another node.
+# A node sends a progress message every 5 s even if nothing changes. So after this much silence, the
+# watch gives up on the node and tries another.
 IDLE_TIMEOUT_S: Final = 12.0
-RETRY_DELAY_S: Final = 0.1  # before the same nodes are asked again
+RETRY_DELAY_S: Final = 0.1  # the pause after all nodes have failed, before trying them again
 
 
 class Change(NamedTuple):
@@ -67,22 +70,27 @@ class Changes(Iterator[Change]):
         ``connect`` is called with an address and a deadline.
         """
         self._nodes, self._connect = nodes, connect
-        # Escape a pattern that is spelled SINCE, or FOLLOW would take it for its SINCE option.
+        # FOLLOW would mistake the pattern "SINCE" for its option of that name, so prefix it with a
+        # backslash. It still matches the same key.
         self._patterns = [b"\\" + each if each.upper() == b"SINCE" else each for each in patterns]
         self._timeout_s = timeout_s
         self._received_revision = since  # everything up to this revision has arrived
         self._is_closed = False
         self._process_id = os.getpid()
-        # Changes that were received but not yet returned. The last change of each write is paired
-        # with the write's revision, and the others with None.
+        # The changes that were received but not yet returned, as (change, revision). One write can
+        # change several keys, and a watch can resume only between writes. So the revision is None
+        # except on a write's last change.
         self._arrived: deque[tuple[Change, int | None]] = deque()
-        self._incomplete: list[Change] = []  # held back until the rest of the write arrives
+        # Changes that are held back until a message with a revision confirms that they are
+        # complete.
+        self._incomplete: list[Change] = []
         self._connection: NodeConnection | None = None
         self._close_connection: Callable[[], object] = lambda: None
         self.revision = since or 0
-        """All changes up to this revision were returned: pass it as ``since`` to resume.
+        """The position in the stream. Pass it to ``watch`` as ``since`` to resume from here.
 
-        It grows even if your keys do not change. If a write has changed several, it grows with the last.
+        All changes up to this revision have been returned. It also advances while only unwatched
+        keys change. If one write has changed several keys, it advances when the last is returned.
         """
         self._reconnect()
 
@@ -119,7 +127,8 @@ class Changes(Iterator[Change]):
             return
         try:
             self._handle_messages(self._connection.pushes(IDLE_TIMEOUT_S))
-        except (OSError, KVError):  # if the error persists, reconnecting reports it
+        # Just disconnect. The next call reconnects, and raises if the problem persists.
+        except (OSError, KVError):
             self._disconnect()
 
     def _handle_messages(self, messages: Iterable[Reply]) -> None:
@@ -130,7 +139,9 @@ class Changes(Iterator[Change]):
                 _parse_change(*fields[at : at + FIELDS_PER_KEY])
                 for at in range(0, len(fields), FIELDS_PER_KEY)
             )
-            if not revision:  # a key of the initial snapshot: more may follow
+            # With ``since=0`` the node first sends all existing keys, in messages with revision 0.
+            # Hold them back until a real revision marks their end.
+            if not revision:
                 continue
             self._received_revision = expect_type(int, revision)
             if self._incomplete:
@@ -150,7 +161,8 @@ class Changes(Iterator[Change]):
     def _reconnect(self) -> None:
         """Resume on any node that has all missing changes. Raises KVError if none does in time."""
         deadline = time.monotonic() + self._timeout_s
-        refusals: dict[Address, KVError] = {}  # permanent errors
+        # The nodes that have refused with a permanent error. They are not asked again.
+        refusals: dict[Address, KVError] = {}
         transient_errors: dict[Address, str] = {}
         while not self._is_closed:
             for address in (nodes := self._nodes()):
@@ -169,7 +181,7 @@ class Changes(Iterator[Change]):
                     return
             is_late = time.monotonic() > deadline
             if refusals and (is_late or refusals.keys() >= set(nodes)):
-                # ChangesGoneError takes precedence over the other nodes' errors.
+                # If the nodes refused for different reasons, prefer to raise ChangesGoneError.
                 raise min(refusals.values(), key=lambda e: not isinstance(e, ChangesGoneError))
             if is_late:
                 details = "; ".join(
@@ -193,7 +205,8 @@ class Changes(Iterator[Change]):
             connection.close()
             raise
         self._connection = connection
-        # Avoids a warning if the caller never closes the watch.
+        # Close the connection at garbage collection if the user never closes the watch. Otherwise
+        # Python would emit a ResourceWarning.
         self._close_connection = weakref.finalize(self, connection.close)
         if self._is_closed:  # ``close`` may have run before ``_connection`` was set
             connection.shutdown()
