@@ -36,7 +36,7 @@ from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
 
-# The most stream entries that are examined to count how many blocked clients can be served.
+# When counting the blocked clients that a stream can serve, examine at most this many entries.
 ENTRIES_MAX: Final = 1000
 _ALL: Final = 2**62
 _NEW: Final = b">"  # the id with which XREADGROUP asks for undelivered entries
@@ -52,7 +52,7 @@ UNBLOCKED: Final = "client unblocked via CLIENT UNBLOCK"
 
 
 class WaitCondition(NamedTuple):
-    """What the blocked clients of one queue wait for."""
+    """What a blocked client waits for at a key. Clients with equal conditions share a queue."""
 
     kind: ValueType
     group: bytes | None = None  # XREADGROUP: the consumer group that waits for new entries
@@ -61,8 +61,8 @@ class WaitCondition(NamedTuple):
     claim_ms: int | None = None
 
 
-# For each key of a blocked client: what it waits for, and the request to run once that key has
-# data.
+# Maps each key that a client is blocked on to a pair: the condition it waits for, and its command
+# rewritten for that key alone. For ``BLPOP a b 0``, key ``b`` gets ``BLPOP b 0``.
 WaitTargets = Mapping[bytes, tuple[WaitCondition, Argv]]
 
 
@@ -111,9 +111,9 @@ def list_pop_side(argv: Argv) -> bytes:
 
 
 def pushed_elements(argv: Argv) -> tuple[ValueType, int] | None:
-    """Return the type of key that a write adds to, and how many elements it is expected to add.
+    """Return the key type and the number of elements that an LPUSH, RPUSH, ZADD or XADD adds.
 
-    Return None unless the command is one with which producers add jobs to a queue.
+    ZADD is always counted as one element. Return None for any other command.
     """
     match command_name(argv[0]):
         case "LPUSH" | "RPUSH":
@@ -137,7 +137,7 @@ def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     sources = _source_keys(argv)
     if len(sources) == 1:
         return {sources[0]: (queue, argv)}
-    if spec.more_keys:  # the form is BLMPOP timeout numkeys key ... LEFT|RIGHT, or BZMPOP
+    if spec.more_keys:  # BLMPOP or BZMPOP: the arguments are timeout numkeys key [key ...] ...
         rest = argv[3 + len(sources) :]
         return {key: (queue, [*argv[:2], b"1", key, *rest]) for key in sources}
     return {key: (queue, [argv[0], key, argv[-1]]) for key in sources}
@@ -147,7 +147,7 @@ def _stream_wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     options = parse_xread(argv)
     before = argv[: len(argv) - 2 * len(options.streams)]
     found: dict[bytes, tuple[WaitCondition, Argv]] = {}
-    # If a key is named twice, only its first occurrence counts.
+    # If the request names a key twice, keep the first occurrence.
     for key, queue in _stream_conditions(keys, options):
         found.setdefault(key, (queue, [*before, key, queue.after or _NEW]))
     return found
@@ -172,10 +172,10 @@ def _stream_conditions(
 def count_servable_clients(
     keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 0
 ) -> int:
-    """Return how many of the clients that are blocked on a key with this condition can be served.
+    """Return how many of the clients that wait at ``key`` for the condition ``queue`` can proceed.
 
-    ``coming`` is the number of elements that are about to be pushed. It counts only for lists. If
-    the stream or group of an XREADGROUP is gone, raise the error that its clients are to get.
+    For a list, ``coming`` elements that are about to be pushed are counted too. If the clients wait
+    in XREADGROUP and the stream or the group has been deleted, raise the error to send them.
     """
     value = keys.get(key)
     if not isinstance(value, str) or type_of(value) is not queue.kind:
@@ -198,8 +198,8 @@ def count_servable_clients(
     if queue.claim_ms is None:
         return new_count
     if group.sequence is None:
-        # The group has no index of idle entries yet. Serve one more client, whose request builds
-        # it.
+        # Pending entries may be claimable, but counting them needs an index that the group's first
+        # XREADGROUP CLAIM builds. So wake one extra client, whose request will build that index.
         return new_count + 1
     waits_ms = islice(_claim_waits_ms(stream, group, queue.claim_ms), ENTRIES_MAX)
     return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))

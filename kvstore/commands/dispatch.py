@@ -38,8 +38,8 @@ COMMAND_FUNCTIONS: Final[Mapping[str, CommandFunction]] = {
     for row, function in (*DECLARED, *keys.internal.declared)
 }
 
-# Maps a command's name to its arity and its function. The function is None for commands that the
-# store executes itself, such as SESSION and EXEC.
+# Maps a command's name to (arity, function). The function is None for commands such as SESSION and
+# EXEC, which ``KeyValueStore`` implements directly.
 HandlerTable = Mapping[bytes, tuple[int, CommandFunction | None]]
 
 
@@ -68,7 +68,8 @@ def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> Comman
         if (found := handlers.get(argv[0].upper())) is None:
             raise BadRequestError(f"unknown command '{printable(argv[0])}'") from None
         arity, function = found
-    if len(argv) != arity if arity > 0 else len(argv) < -arity:  # ``matches_arity``, inlined
+    # This is the check of ``matches_arity``, inlined to save a function call.
+    if len(argv) != arity if arity > 0 else len(argv) < -arity:
         raise wrong_arity(printable(argv[0]))
     return function
 
@@ -123,18 +124,19 @@ def validate_args(spec: CommandSpec, argv: Argv) -> Command:
 
 
 def require_known_command(argv: Argv, error: KVError) -> None:
-    """Raise NewerProgramNeededError if a logged command failed because this node is too old.
+    """Raise NewerProgramNeededError if a command in the log failed because this node is too old.
 
-    ``error`` is what applying the command raised. The primary validated the command before
-    proposing it. So if ``validate`` rejects it here, the primary runs a newer version and got a
-    different result, and this node must not continue.
+    ``error`` is the error from applying the command. The primary validates every command before it
+    proposes it. So if this node finds the command invalid, the primary must run a newer version,
+    which has executed it. Continuing would make this node's state diverge.
     """
     if not isinstance(error, BadRequestError) or argv[0] in INTERNAL:
         return
     try:
         validate(argv)
     except TooLargeError:
-        # Size limits differ between versions, so this is no sign of an unknown command.
+        # A size error only means that the primary has a different size limit, not that the command
+        # is unknown here.
         pass
     except BadRequestError as mistake:
         raise NewerProgramNeededError(
@@ -144,7 +146,7 @@ def require_known_command(argv: Argv, error: KVError) -> None:
 
 
 def can_ack_before_apply(argv: Argv) -> bool:
-    """Return whether a write always replies OK, so that the reply need not wait for it to apply."""
+    """Return whether a write's reply is always OK, so that it can be sent before it is applied."""
     spec = lookup(argv)
     return (
         spec.acks_before_apply(argv) if spec.acks_before_apply else "ack_before_apply" in spec.flags
@@ -161,8 +163,8 @@ def _simple_kind_of(spec: CommandSpec) -> str:
         return ""
     if "write" in spec.flags:
         return "write"
-    # A read that was added at a later cluster level is not simple, because only the full admission
-    # checks that level. A write waits for its level in any case.
+    # Exclude reads that need a cluster level (feature version) above 1, because the fast path does
+    # not check that all nodes support them. Writes get that check on either path.
     return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 
@@ -171,11 +173,12 @@ _SESSION: Final = COMMANDS["SESSION"]
 
 
 def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
-    """Return "read" if all requests are simple reads, "write" if all are simple writes, else "".
+    """Return "read" or "write" if all requests are of that kind and may take the fast path.
 
-    A request is simple if the node can admit it without looking at its arguments. It is not simple
-    if it may block, or if it has an expiry in Unix time, which may need a CLOCK entry in the log
-    first.
+    Otherwise return "". The fast path makes one admission check for the whole pipeline, so it is
+    only for commands whose arguments need no individual checks. That excludes a command that may
+    block. It also excludes an expiry in Unix time, because the offset between Unix time and the
+    cluster's clock may have to be logged first.
     """
     kind = ""
     for item in items:

@@ -36,11 +36,11 @@ from kvstore.protocol.resp import encode_reply as encode_resp
 Change = tuple[int, bytes, int, bytes, bytes | None]
 DELETED_TYPE: Final = b"none"
 MESSAGE_TYPE: Final = b"changes"
-FIELDS_PER_KEY: Final = 4  # in a RESP message
+FIELDS_PER_KEY: Final = 4  # a RESP message has four items per key: name, type, version, value
 
 
 class MessageFormat(Enum):
-    """The wire format of change messages. For RESP, the value is the protocol version."""
+    """The wire format of change messages. The values of RESP2 and RESP3 are their versions."""
 
     RESP2 = 2
     RESP3 = 3
@@ -54,9 +54,10 @@ def encode_changes(form: MessageFormat, revision: int, changes: Sequence[Change]
         case MessageFormat.LINES:
             return b"".join(_json_lines(changes)) or encode_line({"revision": revision})
         case MessageFormat.EVENTS:
-            # A browser that reconnects resumes after the last event id that it saw. So only the
-            # last event of a write has an id. A progress notification is an id without data, which
-            # fires no event in the page.
+            # Server-sent events: a browser that reconnects resumes after the last event id it has
+            # seen. Give only a write's last event an id, so that it never resumes in the middle of
+            # a write. A progress notification has an id but no data, so the page's JavaScript does
+            # not see it.
             events = [b"data: %b\n" % line for line in _json_lines(changes)] or [b"\n"]
             if revision:
                 events[-1] = b"id: %d\n%b" % (revision, events[-1])

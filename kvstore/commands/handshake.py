@@ -10,7 +10,7 @@ from kvstore.protocol.replies import Argv
 
 
 class Treatment(Flag):
-    """The exceptions that a node makes for a command because it is part of a handshake."""
+    """The special treatment that a command gets because clients send it while connecting."""
 
     NONE = 0
     # CLIENT PAUSE does not delay the command, so that an operator can connect and end the pause.
@@ -44,9 +44,9 @@ _HANDSHAKE_COMMANDS: Final[Mapping[tuple[bytes, ...], Treatment]] = {
 
 
 def handshake_treatment(argv: Argv) -> Treatment:
-    """Return the exceptions that apply to a request; NONE if it is not a handshake command.
+    """Return the special treatment for a request, or NONE if it is not a handshake command.
 
-    The request need not be valid.
+    The request does not have to be validated first.
     """
     words = tuple(word.upper() for word in argv[:2])
     command = words[:1]

@@ -31,8 +31,8 @@ _PREFIX: Final = re.compile(
 # A prefix is reported only if it has at least this fraction of all bytes.
 _TOP_LEVEL_SHARE_MIN: Final = 0.001
 _NESTED_SHARE_MIN: Final = 0.01
-# A nested prefix also needs this many keys, or keys of this mean size. A few small keys probably
-# belong to a single object, like ``user:7:``.
+# A nested prefix such as ``user:alice:`` is reported only if it has many keys or large keys. If it
+# has just a few small ones, they probably describe a single object and are not worth a row.
 _NESTED_KEYS_MIN: Final = 10
 _NESTED_MEAN_BYTES_MIN: Final = 32 * 1024
 
@@ -86,7 +86,7 @@ class UsageTable(Mapping[str, Usage]):
         return reduce(Usage.plus, self.values(), Usage())
 
     def add(self, name: str, usage: Usage) -> None:
-        """Add to the totals of a name."""
+        """Add ``usage`` to the entry for ``name``, creating the entry if necessary."""
         total = self[name].plus(usage) if name in self._packed else usage
         self._packed[name] = _PACKED_USAGE.pack(*total)
 
@@ -101,7 +101,7 @@ class UsageTable(Mapping[str, Usage]):
 
 
 def prefix_of(name: str) -> str:
-    """The prefix of a key's name; empty if it has none."""
+    """Return a key's prefix, such as ``user:`` for ``user:123:cart``, or "" if it has none."""
     found = _PREFIX.match(name, 0, PREFIX_CHARS_MAX)
     assert found is not None
     return found[0]
@@ -112,10 +112,10 @@ def _parent(prefix: str) -> str:
 
 
 def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> UsageTable:
-    """Move all prefixes into a new table, merging each that fails ``is_kept`` into its parent.
+    """Return a new table in which each prefix that fails ``is_kept`` is merged into its parent.
 
-    A parent that consists of a single merged child takes the child's name, which describes the same
-    keys more precisely.
+    For example, ``user:alice:`` is merged into ``user:``. If that is all that ``user:`` contains,
+    the row keeps the more precise name ``user:alice:``. This empties ``prefixes``.
     """
     by_length: defaultdict[int, list[str]] = defaultdict(list)
     for prefix in prefixes:

@@ -20,8 +20,8 @@ from kvstore.protocol.command_spec import ALL_KEYS, CommandSpec
 from kvstore.protocol.fast_path import SET_ARGC, SET_NAMES, FastPathGets, FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 
-# These commands do not count as an access, so that browsing all keys does not protect them from
-# eviction.
+# These commands do not update a key's LRU or LFU data. Otherwise a tool that inspects all keys
+# would protect them all from eviction.
 NO_TOUCH_COMMANDS: Final = frozenset(
     ("EXISTS", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "OBJECT", "MEMORY")
 )
@@ -33,7 +33,10 @@ def accessed_keys(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
 
 
 def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
-    """Return the keys that the commands access. Skip ``SET key value`` unless ``with_sets``."""
+    """Return the keys that the commands access, for LRU and LFU.
+
+    The key of a plain ``SET key value`` is included only if ``with_sets`` is true.
+    """
     keys: list[bytes] = []
     for sent in commands:
         argv = sent if type(sent) is Command and sent.keys else unwrap_session(sent)
@@ -48,18 +51,20 @@ def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[byt
 
 def record_key_access(tracker: KeyAccessTracker, database: int, commands: Sequence[Argv]) -> None:
     """Record the key accesses of validated requests that this node has just executed."""
-    # Under LRU, ``SET key value`` is not recorded, because the key's version already tells when it
-    # was written. That also lets keys that were read outlast keys that were only written.
+    # Under LRU, skip a plain ``SET key value``. The time of a key's last write can be derived from
+    # its version number anyway. Skipping it also makes write-only keys be evicted before keys that
+    # are read.
     if type(commands) is FastPathGets or (type(commands) is FastPathSets and tracker.is_lfu):
         tracker.record(database, commands.keys)
     elif type(commands) is not FastPathSets:
         tracker.record(database, _all_accessed_keys(commands, with_sets=tracker.is_lfu))
 
 
-# GET and MGET count their own hits. MEMORY USAGE does not read the value, so it counts none.
+# The commands that ``with_hit_counting`` leaves unwrapped. GET and MGET count hits and misses in
+# their own functions. MEMORY USAGE does not count as a read of the key.
 _NOT_WRAPPED: Final = frozenset({"GET", "MGET", "MEMORY"})
-# These writes return the old value, or None on a miss. Every node applies them, so every node
-# counts them.
+# These writes also read the key, so they count as a hit, or as a miss if they reply nil. As they go
+# through the log, they are counted on every node.
 _RETURN_OLD_VALUE: Final = frozenset({"GETSET", "GETDEL", "GETEX"})
 
 
@@ -68,8 +73,8 @@ def with_hit_counting(
 ) -> Callable[[Keyspace, Argv], Reply]:
     """Wrap a command function so that it counts keyspace hits and misses, if it reads keys.
 
-    The wrapper counts only after the function has returned. A read that meets an expired key or
-    takes too long raises and is retried, and must not be counted twice.
+    The wrapper counts only after the function has returned. The function may raise in order to be
+    run again, for example when it meets an expired key, and that read must not be counted twice.
     """
     if spec.name in _RETURN_OLD_VALUE:
 

@@ -1,16 +1,15 @@
-"""The memory report of ``kv-cluster memory`` and the status page: what fills the memory.
+"""Builds the report on what fills the memory, for ``kv-cluster memory`` and the status page.
 
 A node keeps no state for a report. Each MEMORY SCAN returns the totals of one page of keys
 (``summarize_page``), and the caller adds them up (``build_report``).
 
-Rule 1: sampling is stratified. If two lists hold half of the data, a purely random sample would
-either miss them or multiply one of them by forty. So all large keys are examined, and only the
-small keys are extrapolated, separately for each database.
+Rule 1: all large keys are examined, and only the small keys are estimated from a sample, separately
+for each database. A purely random sample would be far off if a few keys held most of the data.
 
 Rule 2: building a report takes bounded memory, however many keys and prefixes there are.
 
-Rule 3: the code keeps few containers alive at a time, so that it does not trigger the garbage
-collector on a node.
+Rule 3: the code holds few lists, dicts and tuples at a time. Many of them would trigger Python's
+garbage collector, which pauses the node.
 
 Key names are decoded to ``str``. A byte that is not UTF-8 becomes a lone surrogate (PEP 383). This
 module does no I/O.
@@ -36,13 +35,14 @@ from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 
-# With a sample of this size, a prefix that has 1 % of the keys is estimated within about 10 %.
+# How many keys to sample. That is enough to estimate a prefix with 1 % of all keys to within about
+# 10 %.
 SAMPLE_KEYS: Final = 50_000
 SAMPLE_S_MAX: Final = 1.5
-# Once SAMPLE_S_MAX has passed, this fraction of the planned sample is enough.
+# If sampling takes longer than SAMPLE_S_MAX, settle for this fraction of the planned sample.
 _LATE_SHARE: Final = 0.1
-# A key counts as large if it holds at least 1/_LARGE_KEYS_MAX of the data. That bounds both the
-# number of large keys and the sampling error that any small key can cause.
+# Large keys are all examined, and the others only sampled. A key is large if it holds at least
+# 1/_LARGE_KEYS_MAX of all data, so there can't be more than _LARGE_KEYS_MAX of them.
 _LARGE_KEYS_MAX: Final = 20_000
 LARGEST_COUNT: Final = 10
 PREFIXES_COUNT: Final = 20
@@ -51,7 +51,8 @@ _COMPACTED_PREFIXES_MAX: Final = 2000
 
 Document = dict[str, Any]  # a JSON object
 Ask = Callable[[Argv], Document]  # sends a MEMORY subcommand, and returns its reply
-Progress = Callable[[int, int], object]  # called with (keys examined so far, keys planned)
+# A progress callback. It gets the number of keys examined so far, and the planned total.
+Progress = Callable[[int, int], object]
 _Group = TypeVar("_Group")
 
 
@@ -59,13 +60,13 @@ _Group = TypeVar("_Group")
 
 
 def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] | None) -> Document:
-    """Return the totals of one page of keys, and its largest keys, as a JSON document.
+    """Build the reply to MEMORY SCAN: the totals of one page of keys, and its largest keys.
 
-    The keys are grouped by type and by whether they have a TTL. Each group has three parallel
-    lists: the prefixes, their key counts and their bytes.
+    The keys are grouped by type and by whether they have a TTL. Each group has three lists of equal
+    length: the prefixes, the number of keys with each prefix, and their total bytes.
 
-    ``may_read`` tells whether the user may read a key; None allows all keys. A key that the user
-    may not read is counted under the prefix null.
+    ``may_read`` tells whether the user may read a key; None allows all keys. Other keys are counted
+    too, but under the prefix null, to hide their names.
     """
     counts: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
     totals: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
@@ -77,8 +78,8 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
             name = decode_arg(key[:PREFIX_CHARS_MAX])
             prefix = prefix_of(name)
             if not prefix and name.isalpha() and size.is_large(LARGE_BYTES_MIN):
-                # A large key with a one-word name, like Celery's queue ``celery``, is its own
-                # prefix.
+                # Give a large key whose name is a single word, like Celery's queue ``celery``, a
+                # row of its own in the report, by using its whole name as the prefix.
                 prefix = name
             (heappush if len(largest) < LARGEST_COUNT else heappushpop)(largest, (size_bytes, size))
         counts[type_name, has_ttl][prefix] += 1
@@ -182,9 +183,10 @@ class _Scan:
     def _run_pass(
         self, database: int, options: Argv, is_enough: Callable[[float], bool] = lambda _: False
     ) -> tuple[_Tally, bool]:
-        """Send MEMORY SCAN until the database ends or ``is_enough`` accepts the number of keys.
+        """Page through a database with MEMORY SCAN, and add up the pages.
 
-        Return the totals of all pages, and whether the end of the database was reached.
+        Stop early once ``is_enough(number of keys examined)`` is true. Return the totals, and
+        whether the end of the database was reached.
         """
         tally, cursor, before = _Tally(), 0, self.examined_count
         while True:
@@ -192,7 +194,8 @@ class _Scan:
             for group in page["groups"]:
                 tally.add_group(group)
             self._add_largest(
-                {"database": database, **key, "length": key.get("length")}  # 0.8.0 sends no length
+                # A node of version 0.8.0 sends no "length", so default it to None.
+                {"database": database, **key, "length": key.get("length")}
                 for key in page["largest_keys"]
             )
             cursor, count = page["cursor"], round(tally.types.total.keys)
@@ -202,8 +205,8 @@ class _Scan:
                 return tally, not cursor
 
     def _add_largest(self, keys: Iterable[Document]) -> None:
-        # Remove duplicates: a key that shrinks during a scan is seen as both a large and a small
-        # key.
+        # Remove duplicates. Large and small keys are scanned in two passes, so a key that shrinks
+        # in between can be reported twice.
         unique = {(key["database"], key["key"]): key for key in (*self.largest_keys, *keys)}
         self.largest_keys = nlargest(LARGEST_COUNT, unique.values(), itemgetter("bytes"))
 

@@ -29,7 +29,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.unsupported_commands import module_hint
 from kvstore.version import REDIS_8_8_LEVEL
 
-# The modules that declare commands on keys, in the order of HELP and the docs.
+# The modules that declare the commands on keys. HELP and the docs list them in this order.
 _MODULES: Final = (
     *(strings, gets_command, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
     *(member_commands, range_commands, set_algebra_commands, geo, hyperloglog),
@@ -55,13 +55,13 @@ INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 SPECS_BY_NAME: Final = {
     name: row for row in TABLE for name in (row.name.encode(), row.name.lower().encode())
 }
-# From this cluster level on, all members support every command and option. REDIS_8_8_LEVEL is the
-# highest level that an option needs, and so the highest that any ``level_of`` returns.
+# The lowest cluster level (feature version of the cluster) at which every command and option is
+# available. ``row.level`` covers the commands, and REDIS_8_8_LEVEL the newest options.
 COMMANDS_LEVEL: Final = max(REDIS_8_8_LEVEL, *(row.level for row in TABLE))
 
 
 def lookup(argv: Argv) -> CommandSpec:
-    """The spec of a request, which must not be empty.
+    """Look up a request's command in the table, and return its spec. ``argv`` must not be empty.
 
     Raises BadRequestError for an unknown command or wrong arity.
     """
@@ -97,9 +97,9 @@ _FULL_NAMES: Final = {
 
 
 def command_name(arg: bytes) -> str:
-    """Return the canonical command name for statistics; "UNKNOWN" if there is no such command.
+    """Return the upper-case name of the command ``arg``, or "UNKNOWN" if there is none.
 
-    Clients can invent any number of names, so statistics must not store unknown ones.
+    Statistics are keyed by this name, so clients can't make them grow by sending invented commands.
     """
     return _NAMES.get(arg) or _NAMES.get(arg.upper(), _UNKNOWN)
 
@@ -128,16 +128,16 @@ def has_write_subcommand(spec: CommandSpec, argv: Argv) -> bool:
 
 
 def unwrap_session(argv: Argv) -> Argv:
-    """The command inside SESSION DO, else ``argv`` itself."""
+    """Strip the prefix ``SESSION DO id serial ...`` from a request, if it has one."""
     if len(argv) > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION":
         return inner_command(argv)
     return argv
 
 
 def required_cluster_level(argv: Argv) -> int:
-    """Return the cluster level that all members must support before this write is proposed.
+    """Return the cluster level (feature version) that a validated write needs.
 
-    The request must have been validated.
+    The write may be proposed only once all members support that level.
     """
     argv = unwrap_session(argv)
     spec = lookup(argv)
@@ -177,7 +177,8 @@ def has_absolute_expiry(argv: Argv) -> bool:
     return is_absolute is not None and is_absolute(argv)
 
 
-# CONFIG SET refuses these settings of Redis, but users may still send their passwords with them.
+# The Redis settings whose values are redacted. CONFIG SET refuses them here, but the refused
+# request still contains the password.
 _SECRET_SETTINGS: Final = frozenset((b"requirepass", b"masterauth", b"masteruser"))
 
 
@@ -190,7 +191,7 @@ def redact_secrets(argv: Argv) -> Argv:
     name = command_name(argv[0])
     if name == "HELLO":
         return _redact_hello(argv)
-    # An unknown command may be a mistyped AUTH.
+    # Hide all arguments of an unknown command, because it may be a mistyped AUTH.
     shown = 1 if name == _UNKNOWN else COMMANDS[name].visible_args or len(argv)
     return [*argv[:shown], *[b"(redacted)"] * (len(argv) - shown)]
 
@@ -228,7 +229,7 @@ def crc16_slot(key: bytes) -> int:
 
 
 def help_entries(wire_protocol: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
-    """Usage and summary of each command of this protocol, by name."""
+    """Map the name of each command available in this wire protocol to its (usage, summary)."""
     other = "lines" if wire_protocol == "resp" else "resp"
     return {
         spec.name: spec.line_help if wire_protocol == "lines" else (spec.usage, spec.summary)

@@ -45,8 +45,9 @@ class RequestParser(Parser):
     def __init__(self, request_bytes_max: int) -> None:
         super().__init__()
         self.wire_protocol: ClientProtocol | None = None  # None until enough bytes have arrived
-        # Set if a request is too large for an unauthenticated client, but an earlier request may be
-        # a login. The caller must answer the earlier requests, and then call ``take`` again.
+        # Set when parsing has stopped at a request that is too large for an unauthenticated client.
+        # An earlier request in the pipeline may be an AUTH that raises the limit. So the caller
+        # must execute the earlier requests, and then call ``take`` again.
         self.is_paused = False
         self._is_authenticated = True
         self._authenticated_bytes_max = request_bytes_max
@@ -78,7 +79,10 @@ class RequestParser(Parser):
         )
 
     def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
-        """Return whether a partly received RESP request is within these limits, by its headers."""
+        """Return whether a RESP request is half received, and small enough for these limits.
+
+        Its size is judged by the lengths that it has announced so far.
+        """
         scanner = self._scanner
         return type(scanner) is RequestScanner and scanner.has_partial_within(bytes_max, argc_max)
 

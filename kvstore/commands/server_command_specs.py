@@ -46,8 +46,8 @@ _SESSION: Final = SubcommandTable(
     Subcommand("OPEN"),
 )
 
-# The batch session code validates the arguments of BATCH and RESUME itself, so their arity accepts
-# any number of arguments.
+# BATCH and RESUME accept any number of arguments here, because
+# ``kvstore/client_state/batch_session.py`` checks their arguments itself.
 _ONCE: Final = SubcommandTable(
     Subcommand("ACK <session> <batch>"),
     Subcommand("BATCH <session> <batch> <count>", flags="node", arity=-2),

@@ -62,7 +62,8 @@ Fields = Mapping[str, object]
 _ARGC_BEFORE_REST: Final = {
     name.encode(): row.line_rest for name, row in registry.COMMANDS.items() if row.line_rest
 }
-# Matches the start of a line with such a command, also if it is wrapped in SESSION DO.
+# Matches the start of a command that takes the rest of the line as its value, such as SET or
+# ``SESSION DO 1 2 3 SET``.
 _TAKES_REST = re.compile(
     rb"\s{0,8}(?:SESSION\s{1,8}DO\s{1,8}(?:\d{1,19}\s{1,8}){3})?"
     rb"(?:" + b"|".join(_ARGC_BEFORE_REST) + rb")\s",
@@ -91,25 +92,29 @@ _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]', re.DOTALL)
 class LineScanner:
     """Incremental scanner of plain-text requests, the counterpart of ``RequestScanner``."""
 
-    # Always 0: the scanner waits for a newline, never for a known number of bytes.
+    # ``bytes_needed`` is always 0, because this scanner waits for a newline, not for a known number
+    # of bytes.
     bytes_needed = 0
-    # Always False: an incomplete line stays in the caller's buffer, and the scanner keeps none of
-    # it.
+    # ``has_partial_request`` is always False, because an incomplete line stays in the caller's
+    # buffer rather than in the scanner.
     has_partial_request = False
 
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
-        self._request_start = 0  # an offset in the buffer of the last ``scan``
+        self._request_start = 0  # where in the buffer the line being scanned begins
 
     def set_limit(self, request_bytes_max: int, advice: str) -> None:
-        """Change the size limit. ``advice`` is appended to the error for a request that exceeds it."""
+        """Change the size limit of requests.
+
+        ``advice``, such as "log in first", is added to the error for a request that is too large.
+        """
         self._advice = advice and f": {advice}"
         self._request_bytes_max = request_bytes_max
         self._limit = min(LINE_BYTES_MAX, request_bytes_max)
         self.line_bytes_max = self._limit
 
     def rewind(self) -> int:
-        """Return the offset of the line that made the last ``scan`` raise, in that call's buffer."""
+        """After ``scan`` has raised, return the offset of the offending line in its buffer."""
         return self._request_start
 
     def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
@@ -142,9 +147,9 @@ class LineScanner:
 def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
     """Split a request line into arguments. A blank line gives an empty list.
 
-    The value of SET and CAS is the rest of the line, after one separating blank. ``is_typed`` means
-    that the line was typed at the interactive prompt, which also allows single quotes and JSON
-    escapes.
+    SET and CAS take the whole rest of the line as their value, so ``SET a hello world`` has three
+    arguments. With ``is_typed``, for the interactive prompt, single quotes and JSON escapes are
+    accepted too.
 
     Raises BadRequestError for an unclosed quote, and HangUpError for an HTTP request.
     """
@@ -165,8 +170,9 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
         end = token.end()
         if may_hold_documents and _DOCUMENT_START.match(line, at):
             document_end = _document_end(line, at)
-            # If a token only began like JSON, stop looking for JSON in this line. Each failed
-            # search may scan to the end of the line, so repeated ones would take quadratic time.
+            # If this token looked like JSON but is not, stop looking for JSON in this line. Each
+            # failed search may scan to the end of the line, so many of them would take quadratic
+            # time.
             may_hold_documents = document_end is not None
             end = document_end or end
         argv.append(_unquote(token, is_typed) if token.lastindex else line[at:end])
@@ -203,7 +209,7 @@ def _as_hex_escapes(escape: re.Match[bytes]) -> bytes:
 def _document_end(line: bytes, at: int) -> int | None:
     """Return the offset just after the JSON object or array that opens at ``at``.
 
-    Return None if its brackets never close, or if it is not followed by a blank or the line's end.
+    Return None if the brackets never close, or if other text follows them without a space.
     """
     depth = 0
     for token in _STRING_OR_BRACKET.finditer(line, at):
@@ -231,12 +237,12 @@ class JSONText(str):
 def value_to_json(reply: Reply) -> JSONText:
     """Encode a reply, or an element of a reply, as JSON.
 
-    A stored value that is valid JSON is embedded unchanged, except that line breaks become blanks.
-    Any other value becomes a JSON string, and so does every value in a reply of more than
-    JSON_BYTES_MAX.
+    A stored value that is valid JSON is embedded as it is, with line breaks replaced by spaces. Any
+    other text becomes a JSON string. In a reply larger than JSON_BYTES_MAX, all text becomes
+    strings, because checking it for JSON would take too long.
 
-    A value that is not UTF-8 becomes ``{"base64": "..."}``. A stored JSON object of exactly that
-    form is sent as a string, so that the two can't be confused.
+    Binary data becomes ``{"base64": "..."}``. If a stored value itself looks like that, it is sent
+    as a string, so that clients do not mistake it for binary data.
     """
     return JSONText(_value_to_json(reply, reads_json=reply_size_bytes(reply) <= JSON_BYTES_MAX))
 
@@ -264,7 +270,8 @@ def _value_to_json(reply: Reply, *, reads_json: bool) -> str:
         case NullArray():
             return "null"
         case Double() if math.isinf(reply):
-            return _JSON.encode(reply.digits().decode())  # JSON has no number for infinity
+            # Send infinity as the string "inf" or "-inf", because JSON has no number for it.
+            return _JSON.encode(reply.digits().decode())
         case _:
             return _JSON.encode(reply)
 
@@ -275,8 +282,8 @@ def _bytes_to_json(value: bytes, *, reads_json: bool) -> str:
     except UnicodeDecodeError:
         return _JSON.encode(_base64(value))
     if reads_json and _is_embeddable_json(text):
-        # The reply must be a single line. Valid JSON has raw line breaks only between tokens, so
-        # replacing them changes no data.
+        # The reply must be a single line. Replacing line breaks is safe, because in valid JSON they
+        # occur only as whitespace, never inside a string.
         return text.replace("\r", " ").replace("\n", " ")
     return _JSON.encode(text)
 
@@ -418,7 +425,8 @@ def _json_reply_for_help(argv: Argv, reply: Reply, revision: int) -> Fields:
 # The commands whose replies have special fields. All others answer {"status": "OK", "value": ...}.
 _REPLY_FORMATTERS: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
     "SET": _json_reply_for_set,
-    "GET": _json_reply_for_get,  # executed as GETS, because the reply includes the version
+    # A plain-text GET is executed as GETS, so its reply has the key's version too.
+    "GET": _json_reply_for_get,
     "GETS": _json_reply_for_get,
     "DEL": _json_reply_for_del,
     "DELETE": _json_reply_for_del,

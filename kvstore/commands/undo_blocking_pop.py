@@ -41,16 +41,17 @@ def undo_pop_command(argv: Argv, reply: Reply) -> Argv:
 
 
 def requeue(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
-    """Execute an undo command from ``undo_pop_command``. Yield (command, reply) for each step.
+    """Put popped elements back, by executing a command that ``undo_pop_command`` has built.
 
-    Do nothing if the key holds another type by now.
+    Yield (command, reply) for each command that is executed; undoing a move takes two. Do nothing
+    if the key has changed its type since the pop.
     """
     with suppress(WrongTypeError):
         if argv[0] == b"LMOVE":
             _, source, key, source_end, end, value = argv
             keys.parts(key, LIST)  # raises WrongTypeError before anything is removed
-            # Remove the element by value instead of popping it. Other clients may have pushed more
-            # elements to that end since, or removed this one.
+            # Undo the move with LREM rather than with a pop. Since the move, other clients may have
+            # pushed onto the same end of the list, or removed the element.
             count = b"1" if source_end == b"LEFT" else b"-1"
             removal = [b"LREM", source, count, value]
             if not (removed := COMMAND_FUNCTIONS["LREM"](keys, removal)):
