@@ -3,8 +3,9 @@
 The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Users are
 defined in ``kvstore/access/users.py``.
 
-SETUSER and DELUSER compute the resulting user first, and write only that user to the Raft log. So
-the log has no password in clear text, and no rule that two versions could interpret differently.
+ACL SETUSER is not logged as it was sent. The node applies the rules first, and writes the resulting
+user definition to the Raft log. So the log has no password in clear text, and nodes of different
+versions can't interpret the rules differently.
 """
 
 from __future__ import annotations
@@ -76,8 +77,9 @@ def _update_user(
 ) -> bool:
     """Replace a user with ``change(user)``, or delete it if that returns None.
 
-    ``change`` gets the replicated user, without the passwords from this node's own configuration.
-    Return False if nothing has changed.
+    ``change`` gets the user as it is stored in the replicated state. That does not include
+    passwords from this node's --password-file or ``requirepass``. Return False if nothing has
+    changed.
     """
 
     def change_text(old: bytes) -> bytes | None:
@@ -91,8 +93,8 @@ def _update_user(
         return None if text == old else text
 
     update = service.proposer.update_system_key
-    # This is the first change of a user that the cluster was founded with. Save its original text
-    # first. It is needed later to tell whether the user's line in the ACL file was edited.
+    # If the user is still as the ACL file defined it at bootstrap, save that definition before
+    # changing it. Comparing the file with the saved copy later shows whether the file was edited.
     if line := first_text(service.store, name):
         update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
     return update(USER + name, USERS_LEVEL, change_text)
@@ -109,9 +111,9 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
         )
     own = service.access.node_hashes
     is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
-    # Older versions copied a node's own passwords into the replicated user, so some stored
-    # passwords are suspected of being such copies. A password that the command sets explicitly is
-    # no longer a suspect.
+    # Versions up to 0.9.0 copied a node's configured passwords into the replicated user, so the
+    # cluster keeps a list of passwords that may be such unwanted copies. Remove from that list any
+    # password that this command sets on purpose.
     if given := suspects(service.store) & _hashes_of(rules, b">"):
         forget = partial(without_hashes, hashes=given)
         service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)
@@ -119,10 +121,10 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
 
 
 def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: User | None) -> User:
-    """Return the replicated user ``default`` after applying these rules.
+    """Apply ACL SETUSER rules to the user ``default``, and return the definition to replicate.
 
-    ``own`` has the hashes of the passwords in this node's own configuration. The rules can't remove
-    those, and they are not copied into the replicated user.
+    ``own`` has the hashes of the passwords from this node's --password-file or ``requirepass``.
+    These are local to the node: the rules can't remove them, and they are left out of the result.
     """
     assert old is not None
     removed = _hashes_of(rules, b"<") | _hashes_of(rules, b"!")
@@ -132,14 +134,15 @@ def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: Use
             "variable: remove it there"
         )
     new = with_rules(old, rules)
-    # ACL LIST shows the hashes of the node's own passwords, and tools send its lines back as rules.
-    # Don't replicate a hash that has come back this way.
+    # ACL LIST includes the hashes of this node's configured passwords, and tools feed that output
+    # back into ACL SETUSER. Drop such hashes, so that a local password is not replicated by
+    # accident.
     echoed = {*own} - {*old.passwords} - _hashes_of(rules, b">")
     return replace(new, passwords=tuple(each for each in new.passwords if each not in echoed))
 
 
 def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
-    """The hashes of the passwords in the rules that begin with ``sign``."""
+    """Return the password hashes in the ACL rules that begin with ``sign`` (>, < or !)."""
     rests = (rule[1:] for rule in rules if rule[:1] == sign)
     return {*map(decode_arg if sign == b"!" else hash_password, rests)}
 
@@ -147,8 +150,8 @@ def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
 def _finish_change(client: Client, what: str, name: bytes) -> None:
     by = client.user.name if client.user else ""
     log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
-    # Wait until the change is applied. From then on the primary accepts no command under the old
-    # permissions.
+    # Before replying, wait until the change is applied, so that later commands are checked against
+    # the new permissions.
     client.service.proposer.catch_up()
 
 
@@ -160,13 +163,15 @@ def _set_user(client: Client, argv: Argv) -> Reply:
 
 
 def repair_user(service: Service, argv: Argv, host: str) -> None:
-    """Execute ACL SETUSER for a tool on ``host`` that has authenticated with the cluster secret.
+    """Execute ACL SETUSER without a login, for example to repair a lost password.
 
+    The request comes from a tool on ``host`` that has proved that it knows the cluster secret.
     Raises KVError or a RaftError.
     """
     if service.settings.witness:
         raise NoPrimaryError("a witness has no users: ask another node")
-    # Log first, because the change may be committed even if the calls below raise.
+    # Write the audit message first, because the change may be committed even if the calls below
+    # raise.
     log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
     _apply_rules(service, argv[2], argv[3:])
     service.proposer.catch_up()
@@ -187,7 +192,7 @@ def _delete_users(client: Client, argv: Argv) -> Reply:
 
 
 def _find_user(client: Client, name: bytes) -> User | None:
-    """Catch up and look up a user, so that a change just made through another node is seen."""
+    """Look up a user, after briefly waiting for changes made through other nodes to apply here."""
     client.service.proposer.try_catch_up()
     return client.service.access.find_user(decode_arg(name))
 
@@ -233,8 +238,8 @@ def _acl_cat_command_names(category: str, spec: CommandSpec) -> list[str]:
     names = [
         f"{spec.name}|{sub}" for sub in spec.subcommands if category in categories_of(spec, sub)
     ]
-    # As in Redis, a command with subcommands is itself listed only under @slow. COMMAND is an
-    # exception, because it can be sent without a subcommand.
+    # As in Redis, ACL CAT lists a bare container command such as CONFIG only under @slow. COMMAND
+    # is listed normally, because it also works without a subcommand.
     is_listed = not spec.subcommands or category == "slow" or spec.name == "COMMAND"
     return [spec.name, *names] if is_listed and category in categories_of(spec) else names
 
@@ -255,7 +260,7 @@ def _dry_run(client: Client, argv: Argv) -> Reply:
 
 
 def _local_denials(service: Service, args: Argv) -> Sequence[bytes]:
-    """Return this node's newest ACL denials, up to the given count, encoded for ``_acl_log``."""
+    """Return the newest entries of this node's ACL LOG, encoded. ``args[0]`` says how many."""
     now_s = service.clock.now_s()
     newest = list(service.access.denials)[::-1][: int(args[0])]
     return [

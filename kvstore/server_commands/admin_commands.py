@@ -74,9 +74,9 @@ class NodeRole(StrEnum):
 
     PRIMARY = "PRIMARY"
     SECONDARY = "SECONDARY"
-    CANDIDATE = "CANDIDATE"  # campaigning: it knows no primary
+    CANDIDATE = "CANDIDATE"  # knows no primary, and is asking for votes
     LEARNER = "LEARNER"  # holds the data, or is catching up; has no vote
-    WITNESS = "WITNESS"  # votes and keeps the newest log; has no data
+    WITNESS = "WITNESS"  # votes and stores recent log entries, but has no keys
 
     @classmethod
     def of(cls, status: NodeStatus) -> NodeRole:
@@ -126,10 +126,11 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
 
 
 def running_step(service: Service) -> StepProgress | None:
-    """The long step that a running node is in, if any."""
+    """Return the progress of a snapshot that this node is receiving or preparing, if any."""
     if (incoming := service.machine.snapshot_progress) is not None:
         return StepProgress(*incoming)
-    # sqlite does not say how far a copy has got, but the copy grows to about the size of the state.
+    # SQLite reports no progress while it copies the state for an outgoing snapshot. Estimate it by
+    # comparing the size of the copy with that of the original.
     with suppress(OSError):
         copied_bytes = (service.settings.data_dir / "outgoing.db").stat().st_size
         share = copied_bytes / max(service.machine.file_bytes(), copied_bytes, 1)
@@ -189,7 +190,7 @@ def _status_fields(
         "state_hash": None if status.is_witness else f"{state_hash:016x}",
         "keys": len(store),
         "databases": store.databases.count,
-        # After a migration: the address of the store that has the keys now.
+        # If all keys have been migrated to another store, this is that store's address.
         "moved_to": str(other_shards[0].master) if other_shards else None,
         "sessions": len(store.sessions) + len(store.sessions.batches),
         "voters": status.voters,
@@ -211,16 +212,17 @@ def _status_fields(
         "memory_bytes": store.memory_bytes,
         "restorable_since_ms": restorable_since_ms,
         "backup": None if backup is None else backup.status_fields(),
-        "config_set": config_set or {},  # cluster-wide settings
+        "config_set": config_set or {},  # the values that CONFIG SET has set for all nodes
         "uptime_seconds": round(uptime_s, 1),
         "version": PROGRAM.version,
     }
 
 
 def applied_index_and_hash(store: KeyValueStore) -> tuple[int, int]:
-    """Return the last entry that is wholly applied, and the state hash after it.
+    """Return the index of the last fully applied log entry, and the state hash at that index.
 
-    The store's own hash may include half of the next entry. The caller holds the store lock.
+    The store's current hash would not do, because the next entry may be partly applied. The caller
+    holds the store lock.
     """
     state_hash = store.hash_at(store.applied_index)
     assert state_hash is not None
@@ -318,9 +320,10 @@ def _has_same_client_address(one: Member, other: Member) -> bool:
 
 
 def _add_placeholder_learner(node: RaftNode, newcomer: Member) -> None:
-    """Add a placeholder learner for a node that will be started later.
+    """MEMBER ADD: register a node that has not been started yet, as a learner.
 
-    When that node joins, it replaces the placeholder.
+    The entry is only a placeholder with a made-up member id. The real node replaces it when it
+    joins.
     """
     members = node.settled_membership()
     known = _find_by_name(members, newcomer.node_id)
@@ -334,14 +337,14 @@ def _add_placeholder_learner(node: RaftNode, newcomer: Member) -> None:
 
 
 def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
-    """Add a node that asks to join. Idempotent.
+    """MEMBER JOIN: add a node that asks to join, or update its address. Idempotent.
 
-    A new node becomes a learner, and a voter once it has caught up. If its name belongs to a dead
-    member, that member has lost its data directory. It is removed first, so that its vote never
-    counts again. If the member with that name is alive, the newcomer needs another name.
-
-    For an existing member, the address is updated. But if another process is running as that
-    member, one of the two has a copied data directory, and the request is refused.
+    - A new node is added as a learner, and normally becomes a voter once it has caught up.
+    - A new node with the name of a dead member is taken to be that member after losing its data
+      directory. The old member is removed first, so that its vote never counts again.
+    - A new node with the name of a live member is refused.
+    - An existing member gets its address updated. It is refused if another process is running with
+      the same member id, which means that somebody has copied a data directory.
     """
     node.settled_membership()  # raises if this node can't change the membership now
     _check_newcomer_reachable(node, newcomer, boot_id)
@@ -365,8 +368,8 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     if former is not None and not node.peers.is_alive(former.member_id):
         others = members.without_member(former.member_id)
         _check_newcomer(node, others, newcomer)
-        # Remove the old member only if the others have a majority without it. Otherwise the cluster
-        # may need the old data directory to come back, and the removal would rule that out.
+        # Remove the old member only if a majority of the remaining voters is alive. Otherwise the
+        # cluster's only way to recover may be to restart the old member with its data.
         if not others.has_quorum(
             {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
         ):
@@ -378,19 +381,19 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
 
 
 def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) -> None:
-    """Raise BusyError unless the newcomer is reachable and supports the cluster level.
+    """Raise BusyError if the joining node can't be reached at its peer port, or is too old.
 
-    A member that can't be reached at its peer address would never hear from a primary. The error
-    allows a retry, since the operator may yet open a firewall.
+    An unreachable member would never get the log. BusyError makes the node try again, so the join
+    succeeds once the operator has opened the firewall, for example.
     """
     try:
         answer = node.peers.probe_address(newcomer)
-    except (OSError, FrameError, ValueError) as error:  # ValueError means an invalid host name
+    except (OSError, FrameError, ValueError) as error:  # an invalid host name raises ValueError
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
-            # No answer is taken to mean version 0.1.0, which leaves incoming connections waiting
-            # while it joins.
+            # If the node accepted the connection but did not answer, assume version 0.1.0, which
+            # does not answer its peers while it is joining.
             peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
             if peer_version.level >= (level := node.internal.cluster_level):
                 return
@@ -413,7 +416,10 @@ def _add_member(node: RaftNode, members: Membership, newcomer: Member) -> None:
 
 
 def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> None:
-    """Raise BadRequestError if the newcomer can't be added, or BusyError if not yet."""
+    """Check that the node may be added to ``members``.
+
+    Raises BadRequestError if it may not, and BusyError if it has to wait.
+    """
     for member in members.members:
         if _has_same_client_address(member, newcomer) and member.witness != newcomer.witness:
             role, with_or_without = (
@@ -437,8 +443,9 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
 def update_member_address(node: RaftNode, moved: Member) -> None:
     """Change a member's name and address. Raises KVError or RaftError.
 
-    Learners are named after their addresses. If two have swapped addresses, they swap names too,
-    because names are unique.
+    If another member has the new name, that member gets the old name in exchange, so that names
+    stay unique. This happens when two learners, which are named after their addresses, swap
+    addresses.
     """
     members = node.settled_membership()
     changed = members.with_member(moved)
@@ -479,9 +486,9 @@ def _parse_newcomer(
 
 
 def _parse_field(parse: Callable[[str], _Value], text: str) -> _Value:
-    """Parse a name, host or port by the same rules as the settings. Raises BadRequestError.
+    """Parse the name, host or port of a new member. Raises BadRequestError.
 
-    The check is strict because every node will connect to this address.
+    The rules are as strict as for command-line flags, because every node will dial this address.
     """
     try:
         return parse(text)
@@ -531,10 +538,10 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
 
 
 def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
-    """Open a snapshot with every write acknowledged so far on any node. Raises KVError.
+    """Open a snapshot that includes every write acknowledged so far. Raises KVError.
 
-    With ``whole``, skip the read barrier and use whatever this node has. That works without a
-    majority.
+    That needs a majority. ``whole`` is for rescuing the data when there is none: the snapshot then
+    has whatever this node has applied.
     """
     try:
         if not whole:
@@ -553,11 +560,13 @@ def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -
 def stream_backup(
     node: RaftNode, machine: StoreMachine, slots: Semaphore, *, whole: bool = False
 ) -> Generator[bytes]:
-    """Yield a JSON line, then the node's state in length-prefixed chunks, ending with length 0.
+    """Yield the reply to BACKUP: a JSON header line, and then a snapshot in chunks.
 
-    ``whole`` appends the rest of the log in the same format. Those entries may be uncommitted,
-    which can't be determined without a majority. If too many backups are running or the disk is too
-    full for the copy, the only output is an error line.
+    Each chunk is preceded by its length, and a length of 0 ends the snapshot. With ``whole``, the
+    log entries after the snapshot follow in the same format, even if they are not committed.
+
+    If the backup can't start, for example because too many are running, only a JSON error line is
+    yielded.
     """
     if not slots.acquire(blocking=False):
         yield _error_line(BusyError("too many backups are in progress: try again later"))

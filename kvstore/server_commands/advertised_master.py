@@ -1,13 +1,13 @@
 """The advertised master: the node that Redis clients are told is the master.
 
-Every node serves every client (``Service.serves_as_secondary``), so clients need not know the
-leader. Some libraries reconnect at each new master and resend what was in flight. So the advertised
-master stays when leadership moves, and changes only when that node dies, is partitioned, is sick
-or leaves.
+It need not be the Raft leader, because any node can serve any request. Some client libraries
+reconnect whenever the master changes, and resend the requests that were in flight. To spare them
+that, the advertised master stays the same when Raft elects another leader. It changes only when
+that node dies, is partitioned, becomes unhealthy or leaves the cluster.
 
-Its member id is a system key, so all nodes name the same one, and INFO agrees with SENTINEL. The
-leader maintains it: see ``MasterAdvertiser``. If secondaries refuse clients, or a member runs an
-older version, the master is the leader.
+Its member id is stored in the replicated state, so all nodes name the same master in INFO and
+SENTINEL. The leader updates it: see ``MasterAdvertiser``. With ``--secondaries refuse``, or while a
+member is too old for this feature, clients are simply told of the leader.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
-# How long the leader's connection to the advertised master may be down before the leader takes over
-# that role. DEAD_S applies if the master seems dead, with no connection in either direction. A
-# connection that merely broke is back within that time. PARTITIONED_S applies if one direction is
-# still up, because the other may need time for a handshake.
+# If the Raft leader loses its connection to the node that clients know as the master, it advertises
+# itself as master after one of these delays. DEAD_S applies if the connections in both directions
+# are down, so that the node seems dead. PARTITIONED_S applies if one is still up, to give the other
+# time to reconnect.
 DEAD_S: Final = 0.1
 PARTITIONED_S: Final = 1.0
-# The time within which another master is advertised, if a majority is up.
+# The expected maximum time until a dead master is replaced, if a majority is up.
 CHANGE_S: Final = 1.0
 
 
@@ -39,16 +39,17 @@ def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None
 
 
 def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
-    """Return the status as if the advertised master were the leader.
+    """Return a copy of ``status`` in which the member ``advertised`` appears as the leader.
 
-    While this node can't serve, it names no master to clients, so the status is returned unchanged.
+    The status is returned unchanged if this node can't serve, because it then names no master to
+    clients anyway.
     """
     master = _find_member(status, advertised)
     if master is None or status.leader is None or not status.is_serving:
         return status
     role = Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER
     if master.is_leader and (status.role, status.leader) == (role, master.member):
-        return status  # the usual case, which avoids the slow ``replace``
+        return status  # the member already is the leader, so skip the costly copy
     return replace(
         status,
         role=role,
@@ -130,9 +131,10 @@ class MasterAdvertiser:
         self._missing_since_s: float | None = None
 
     def due_master(self) -> MemberId | None:
-        """Return this node's id if it leads and should become the advertised master, else None.
+        """Decide whether this node should become the master that clients are told about.
 
-        Called periodically.
+        Return its member id if so, and otherwise None. That is the case if it is the Raft leader,
+        and the current master is gone or unhealthy. Called periodically.
         """
         service = self._service
         if (advertised := service.routing.master) == service.node.identity.member_id:

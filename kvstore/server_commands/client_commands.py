@@ -1,7 +1,7 @@
 """CLIENT LIST, KILL and UNBLOCK, which act on the clients of all nodes.
 
-The receiving node validates the arguments and then queries the others: see
-``kvstore/peers/cluster_query.py``. The handlers follow the conventions of
+The node that gets the command validates the arguments, and then passes the request on to the other
+nodes (``kvstore/peers/cluster_query.py``). The handlers follow the conventions of
 ``kvstore/server_commands/server_commands.py``.
 """
 
@@ -42,7 +42,7 @@ def _client_type_filter(text: bytes) -> Filter:
 
 # ---- LIST ----------------------------------------------------------------------------------------
 
-# CLIENT LIST yields to other threads after this many lines, which take about a millisecond.
+# CLIENT LIST lets other threads run after formatting this many lines, which takes about 1 ms.
 LINES_PER_CHUNK: Final = 100
 
 
@@ -82,7 +82,10 @@ def _parse_listed_id(text: bytes) -> int:
 
 
 def _format_lines(clients: Sequence[Client], requests: Mapping[Client, Argv]) -> Iterator[bytes]:
-    """Yield the clients' lines in chunks. ``requests`` has their current commands, where known."""
+    """Yield the output of CLIENT LIST for these clients, a chunk of lines at a time.
+
+    ``requests`` maps a client to the command that it is running, if that is known.
+    """
     for start in range(0, len(clients), LINES_PER_CHUNK):
         some = clients[start : start + LINES_PER_CHUNK]
         lines = "".join(f"{each.describe(requests.get(each, ()))}\n" for each in some)
@@ -98,8 +101,8 @@ def client_kill(client: Client, argv: Argv) -> Reply:
     """CLIENT KILL by ``ip:port``, or by filters. The form with filters returns the number killed."""
     service = client.service
     if len(argv) == 3:
-        # Clients on different nodes can have the same address. Kill them all, since a client that
-        # was not meant just reconnects.
+        # Clients of different nodes can have the same ip:port. Kill every match: a client that was
+        # hit by mistake just reconnects.
         args: Argv = (b"ADDR", argv[2])
         own = _disconnect_clients(_clients_matching_filters(service, args), caller=client)
         answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own])
@@ -148,7 +151,7 @@ def _disconnect_clients(victims: Sequence[Client], caller: Client | None = None)
 
 
 def _parse_filters(service: Service, argv: Argv) -> tuple[Argv, bool]:
-    """Return the filters without SKIPME, and whether the caller is spared."""
+    """Validate the filters of CLIENT KILL. Return all but SKIPME, and SKIPME as a bool."""
     if len(argv) % 2:
         raise syntax_error()
     filters: list[bytes] = []
@@ -225,7 +228,8 @@ _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
 # ---- UNBLOCK -------------------------------------------------------------------------------------
 
 
-# A node's possible answers when it is asked to unblock a client.
+# The results of CLIENT UNBLOCK on one node. _ELSEWHERE means that the client is not connected to
+# it.
 _ELSEWHERE, _UNBLOCKED, _NOT_BLOCKED = range(3)
 
 

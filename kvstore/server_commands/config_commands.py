@@ -31,7 +31,8 @@ from kvstore.settings.noop_redis_settings import ALIASES
 
 log = logging.getLogger(__name__)
 
-SETTING_BYTES_MAX: Final = 1024  # the limit for one value, because every node stores every value
+# The size limit of a CONFIG SET value. It is small because the values are replicated to all nodes.
+SETTING_BYTES_MAX: Final = 1024
 
 
 @handles("CONFIG GET")
@@ -74,8 +75,9 @@ def _config_set(client: Client, argv: Argv) -> Reply:
             new = PARAMETERS[newer].complete(service, value)
             appliers[newer] = prepare_change(service, newer, new)
         except ValueError as error:
-            # The value is invalid, but "default" restores the startup value. Where "default" is
-            # itself a valid value, as for proc-title-template, it was taken literally above.
+            # The value is invalid. But ``CONFIG SET name default`` is allowed, and restores the
+            # value that the node was started with. (If "default" is a valid value of the setting,
+            # it is taken literally and never gets here.)
             own = service.runtime_config.startup_values.get(newer)
             if own is None or value.lower() != b"default":
                 raise _set_failed_error(name, str(error)) from None
@@ -91,9 +93,10 @@ def _config_set(client: Client, argv: Argv) -> Reply:
 
 
 def _set_cluster_wide(client: Client, new: Mapping[str, bytes | None]) -> bool:
-    """Set values on all nodes.
+    """Replicate new setting values to all nodes, and return True.
 
-    Return False if a member is too old for that. The caller then applies them on this node only.
+    Return False if a member's version is too old for cluster-wide settings. The caller then applies
+    the values on this node only.
     """
     try:
         if replicated_config.set_cluster_wide(client.service, new):

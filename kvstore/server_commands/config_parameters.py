@@ -1,9 +1,12 @@
 """The table of parameters for CONFIG GET and CONFIG SET.
 
-It has the fields of ``Settings`` that have a Redis name, and Redis' other parameters. Some of the
-latter report this store's guarantees, and the rest have no effect
-(``kvstore/settings/noop_redis_settings.py``). ``kvstore/server_commands/replicated_config.py``
-replicates new values to all nodes.
+There are three kinds of parameters:
+
+- real settings: the fields of ``Settings`` that have a Redis name;
+- Redis parameters that only report what this store does, such as ``appendonly``;
+- Redis parameters that have no effect (``kvstore/settings/noop_redis_settings.py``).
+
+``kvstore/server_commands/replicated_config.py`` replicates new values to all nodes.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ class Parameter(NamedTuple):
     # if the parameter can't change at runtime.
     set: Callable[[Service, bytes], ApplyChange] | None = None
     immutable_reason: str = IMMUTABLE
-    # Merges a partial value with the current one. Raises ValueError.
+    # Completes a value that sets only a part of the parameter, such as one client class of
+    # client-output-buffer-limit, from the current value. Raises ValueError.
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
@@ -68,14 +72,14 @@ def _parameter_of(row: Setting) -> Parameter:
 
 
 def _no_change() -> None:
-    """Apply nothing."""
+    """Do nothing. Setters return this when they accept a value that changes nothing."""
 
 
 def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
-    """Return a no-op change if ``is_satisfied``, and otherwise raise ValueError with ``reason``.
+    """Handle CONFIG SET of a parameter that can't be changed.
 
-    This is for parameters that can't be changed. CONFIG SET accepts a value if the store already
-    guarantees what it asks for.
+    If the store already does what the value asks for (``is_satisfied``), return a function that
+    does nothing. Otherwise raise ValueError with ``reason``.
     """
     if not is_satisfied:
         raise ValueError(reason)
@@ -85,10 +89,12 @@ def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
 def _guarantee(
     get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
 ) -> Parameter:
-    """Return a parameter that reports a guarantee of this store, such as ``appendonly``.
+    """Return a parameter such as ``appendonly``, which reports a guarantee but can't change it.
 
-    CONFIG SET never changes it. It accepts any valid value, unless the node was started with
-    ``flag``, which lowers the guarantee to ``weakest``. Then it accepts only that value.
+    CONFIG SET succeeds, without any effect, unless it asks for more than the node provides. For
+    example, ``appendonly no`` is always accepted, but ``appendonly yes`` is refused on a node that
+    was started with --in-memory. In that example, ``weakest`` is "no" and ``flag`` is
+    "--in-memory".
     """
 
     def accept(service: Service, text: bytes) -> ApplyChange:
@@ -113,7 +119,8 @@ def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
     """Return client-output-buffer-limit for all client classes, updated with those in ``text``."""
     limits = parse_limits(text)
-    # Catch up first, because another node may just have changed the limits of another class.
+    # Wait for recent writes to apply here. Otherwise the merge could undo a change that was just
+    # made to another client class through a different node.
     service.proposer.try_catch_up()
     return format_limits({**service.settings.buffer_limits, **limits}).encode()
 
@@ -137,7 +144,7 @@ def _accept_replica_read_only(service: Service, text: bytes) -> ApplyChange:
 
 
 def _get_replicaof(service: Service) -> str:
-    """Return the master's address as in INFO and ROLE, or "" on the master."""
+    """Return the value of ``replicaof``: the master's "host port", or "" on the master itself."""
     status = advertised_status(service)
     primary = None if is_serving_primary(status) else known_primary(status)
     return f"{primary.host} {primary.port}" if primary else ""
@@ -178,7 +185,8 @@ _FROM_ROWS: Final = {name: _parameter_of(row) for name, row in BY_REDIS_NAME.ite
 _TLS: Final = _FROM_ROWS["tls-cert-file"].immutable_reason
 _OWN: Final[dict[str, Parameter]] = {
     **_FROM_ROWS,
-    # These report this store's guarantees. Libraries read some on every connect.
+    # The following parameters report what this store does. Client libraries read some of them on
+    # every connect.
     "appendonly": _guarantee(lambda s: _yes_or_no(not s.settings.in_memory), "no", "--in-memory"),
     "appendfsync": _guarantee(
         lambda s: s.settings.fsync, "no", "--fsync no", enum_parser("everysec", "always", "no")

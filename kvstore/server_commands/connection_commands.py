@@ -57,13 +57,13 @@ def echo(client: Client, argv: Argv) -> Reply:
 def select(client: Client, argv: Argv) -> Reply:
     number, service = parse_database(argv[1]), client.service
     if service.settings.witness:
-        # A witness has no databases. But clients send SELECT before they ask for the master, so
-        # accept it.
+        # A witness has no data, and so no databases. Accept SELECT anyway, because clients send it
+        # on connect, before they ask where the master is.
         return OK
     if service.store.databases.count <= number < service.settings.databases:
         client.require_thread()
-        # This node is configured with more databases than the cluster has yet. Add them now. The
-        # periodic health checks would do that soon anyway.
+        # The client wants a database that this node's --databases allows, but the cluster has not
+        # created yet. Create it now instead of waiting for the background check to do so.
         service.proposer.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)
     return OK
@@ -124,7 +124,8 @@ def hello(client: Client, argv: Argv) -> Reply:
             "AUTH <user> <pass> option can be used to authenticate the client and select the RESP "
             "protocol version at the same time"
         )
-    # Hold invalidations until the reply is sent, so that none in the old protocol follows it.
+    # Hold back CLIENT TRACKING invalidations until HELLO's reply is sent. Otherwise one could
+    # arrive after the reply, but still be encoded in the old RESP version.
     if client.cache is not None:
         client.service.feeds.tracking.begin_reply(client.cache)
     client.protocol, client.name = protocol, name
@@ -141,7 +142,7 @@ def hello(client: Client, argv: Argv) -> Reply:
 
 def _hello_role(client: Client) -> bytes:
     if client.service.settings.witness:
-        # As in ROLE, a witness is a Sentinel, because it has no data.
+        # A witness has no data, so it presents itself as a Sentinel, here as in the reply to ROLE.
         return b"sentinel"
     is_master = client.is_proxied or is_serving_primary(advertised_status(client.service))
     return b"master" if is_master else b"replica"
@@ -218,12 +219,12 @@ def _client_reply(client: Client, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode not in _REPLIES_TO_SKIP:
         raise syntax_error()
-    # Inside a transaction, OFF or SKIP would suppress the reply to EXEC.
+    # Refuse OFF and SKIP inside a transaction, because they would suppress the reply to EXEC.
     if client.command_state is IN_EXEC and mode != b"ON":
         raise BadRequestError(
             f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
         )
-    # After OFF, SKIP changes nothing.
+    # Use ``max`` so that SKIP does not turn replies back on after OFF.
     client.replies_to_skip = (
         0 if mode == b"ON" else max(client.replies_to_skip, _REPLIES_TO_SKIP[mode])
     )

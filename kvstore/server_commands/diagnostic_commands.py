@@ -29,7 +29,7 @@ from kvstore.statistics.stats import LatencyTracker
 
 @handles("MONITOR")
 def monitor(client: Client, argv: Argv) -> Reply:
-    """MONITOR. Its OK is sent as a push, like the lines that follow, so nothing is returned."""
+    """Start MONITOR. Returns None, because the OK is written directly to the client's stream."""
     client.service.feeds.monitors.add(client)
     return None
 
@@ -43,8 +43,8 @@ class _NodeSlowLog(NamedTuple):
     """One node's answer to a slow log query."""
 
     is_leader: bool
-    own_count: int  # entries that only this node has
-    log_count: int  # entries for replicated commands, which every node may have
+    own_count: int  # the number of slow log entries for commands that ran only on this node
+    log_count: int  # the number for commands from the Raft log, which every node runs
     newest: Sequence[SlowLogEntry]
 
     @classmethod
@@ -56,7 +56,11 @@ class _NodeSlowLog(NamedTuple):
 
 
 def _local_slow_log(service: Service, args: Argv) -> Sequence[bytes]:
-    """Return this node's newest local and replicated entries, up to the given count (-1: all)."""
+    """Return this node's slow log, encoded for ``_NodeSlowLog.decode``.
+
+    ``args[0]`` is the number of newest entries to include, or -1 for all. It applies separately to
+    commands that ran only here and to commands from the Raft log.
+    """
     count = int(args[0])
     entries = service.machine.slow_log.entries.copy()
     own = [entry for entry in entries if not entry.index]
@@ -78,10 +82,11 @@ _RESET_SLOWLOG_QUERY: Final = ClusterQuery("FORGET SLOW", _reset_local_slow_log)
 
 
 def _query_slow_logs(client: Client, count: int) -> tuple[Sequence[_NodeSlowLog], _NodeSlowLog]:
-    """Return the slow logs of all nodes that answer, and the primary's separately.
+    """Return the slow logs of all nodes that answer, and also the primary's slow log by itself.
 
-    Every node may record a replicated command, so those are taken from one node only. If the
-    primary does not answer, another node stands in for it.
+    A slow write is applied on every node, and may be in every slow log. To avoid duplicates,
+    callers take the writes from the primary's only. If the primary does not answer, another node's
+    is used.
     """
     found = client.service.cluster_queries.query_all(_SLOWLOG_QUERY, b"%d" % count).found
     answers = [_NodeSlowLog.decode(args) for args in found]

@@ -1,21 +1,21 @@
 """Master discovery: SENTINEL, and Redis' CLUSTER subcommands.
 
 To a Sentinel client, every node is a Sentinel that monitors one master. To a Cluster client, the
-nodes are a Redis Cluster with one shard that owns all slots. The master is the advertised one, or
-else the primary: see ``kvstore/server_commands/advertised_master.py``.
+nodes are a Redis Cluster with one shard that owns all slots. The node that is named as master need
+not be the Raft leader: see ``kvstore/server_commands/advertised_master.py``.
 
-Rule 1: a node names a master only while it can serve. If it is cut off or stalled, the others may
-have chosen another master.
-Rule 2: Sentinel clients are told of replicas only if every node serves every client. Such clients
-read from replicas without sending READONLY, which a secondary may otherwise refuse. If they are told
-of no replicas, most clients read from the master.
-Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
+Rule 1: a node that is cut off or stalled names no master, because the others may have chosen a new
+one.
+Rule 2: with ``--secondaries refuse``, Sentinel clients are told of no replicas. They would read
+from them without sending READONLY, and be refused. Without replicas, most read from the master.
+Rule 3: the witness, which has no data, appears only as a Sentinel, never as a replica or a cluster
+node.
 Rule 4: these commands are refused for a client of kv-proxy, because the addresses in a reply would
 let it bypass the proxy.
 
-The replies match Redis 7.0. Pure functions build them from a status in which the master is the
-leader, and the handlers at the end supply that status. ``kvstore/execution/retrying_runner.py``
-holds a request while no primary is known.
+The replies match Redis 7.0. Pure functions build them from a ``NodeStatus``, which the handlers at
+the end of the module have rewritten to show the master as the leader. While no primary is known,
+``kvstore/execution/retrying_runner.py`` makes the request wait.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ from raft.status import MemberStatus, NodeStatus
 log = logging.getLogger(__name__)
 
 _USE_FAILOVER: Final = "To make another node the primary, use FAILOVER [TO node-id]."
-REPLICA_CHANNEL: Final = b"+slave"  # where a Sentinel announces each replica of a new master
-# The replies to these subcommands depend on who the primary is.
+# The channel on which a Sentinel announces the replicas of a new master.
+REPLICA_CHANNEL: Final = b"+slave"
+# The subcommands of SENTINEL and CLUSTER whose replies depend on which node is the primary.
 _ABOUT_THE_PRIMARY: Final = frozenset(
     (
         *(b"MASTERS", b"MASTER", b"GET-MASTER-ADDR-BY-NAME", b"REPLICAS", b"SLAVES"),
@@ -63,19 +64,22 @@ class NoQuorumError(KVError):
 
 
 def depends_on_primary(name: str, argv: Argv) -> bool:
-    """Whether this is a discovery request that should wait while no primary is known."""
+    """Whether this SENTINEL or CLUSTER request has to wait until a primary is known."""
     return (
         name in ("SENTINEL", "CLUSTER") and len(argv) > 1 and argv[1].upper() in _ABOUT_THE_PRIMARY
     )
 
 
 def known_primary(status: NodeStatus) -> Member | None:
-    """Return the leader, or None if it is unknown or this node can't serve now."""
+    """Return the leader, or None if it is unknown.
+
+    Also return None if this node is cut off or stalled, because its information may be outdated.
+    """
     return status.leader if status.is_serving else None
 
 
 def is_serving_primary(status: NodeStatus) -> bool:
-    """Whether this node may call itself the master."""
+    """Whether ``status`` shows this node as the leader, and as able to serve requests."""
     return status.role is Role.LEADER and status.is_serving
 
 
@@ -89,7 +93,7 @@ def _is_up(member: MemberStatus) -> bool:
 
 
 def _data_members(status: NodeStatus) -> list[MemberStatus]:
-    """All members but the witness."""
+    """Return the members that store data, which is all of them except the witness."""
     return [each for each in status.members if not each.member.witness]
 
 
@@ -99,16 +103,19 @@ def connected_secondaries(status: NodeStatus) -> list[MemberStatus]:
 
 
 def guaranteed_copies(members: Membership) -> int:
-    """Return how many other data nodes are certain to have a write when the primary commits it.
+    """Return how many secondaries with data are certain to have a committed write.
 
-    The witness may be part of the majority, but does not count here.
+    That is the quorum, minus the primary, minus the witness if there is one.
     """
     witnesses = len(members.voters) - len(members.full.voters)
     return max(0, members.quorum - 1 - witnesses)
 
 
 def replica_offset_of(replica: MemberStatus, status: NodeStatus) -> int:
-    """Return a replica's offset. Only the leader knows it; other nodes report the commit index."""
+    """Return the replication offset to report for a replica, which is its Raft match index.
+
+    Only the leader knows match indexes, so any other node reports its own commit index instead.
+    """
     return status.commit_index if replica.match_index is None else replica.match_index
 
 
@@ -216,11 +223,12 @@ class SwitchMasterNotifier:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._seen = 0, ""  # the leader change count and the advertised master
+        # The number of leader changes and the master's member id, as of the last check.
+        self._seen = 0, ""
         self._address: Address | None = None  # the address of the last known master
 
     def cron(self) -> None:
-        """Publish the events if the master has changed. Called periodically by one thread."""
+        """Publish +switch-master if the master has changed. One thread calls this periodically."""
         service, (changes, _) = self._service, self._seen
         seen = service.node.internal.leader_changes, service.routing.master
         if seen == self._seen:
@@ -229,19 +237,19 @@ class SwitchMasterNotifier:
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
-        # If the leader has changed more than once since the last call, the old master may be back
-        # while clients were sent to another node in between. They need an event too, unless that
-        # node still serves them as a secondary.
+        # Leadership may have gone from A to B and back to A since the last call. The master looks
+        # unchanged then, but clients that were sent to B need an event to return. They need none if
+        # secondaries serve all requests, because they can stay at B.
         is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
         new = Address(master.host, master.port)
-        # Also announce the very first master, because clients that asked before it was known are
-        # waiting for an event.
+        # Also publish an event for the first master that this node learns of, with the same old and
+        # new address. Clients that asked before a master was known are waiting for it.
         old = self._address or new
         if new != self._address or is_back:
             log.info("announced to Redis clients master=%s", master.node_id)
             name = service.settings.service_name
             self._publish(SWITCH_CHANNEL, name, *old, *new)
-            # node-redis needs an event for each replica too.
+            # Also publish +slave for each replica, because the node-redis library relies on that.
             for other in (
                 _replica_members(status) if service.full_nodes_serve_as_secondaries else ()
             ):
@@ -395,10 +403,7 @@ def _slot_ranges_by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shar
 
 
 def migrated_shards(shards: Sequence[Shard]) -> Reply:
-    """Return CLUSTER SHARDS for the store that the keys have migrated to.
-
-    Each master appears once, with all its slot ranges.
-    """
+    """Return the reply to CLUSTER SHARDS after a migration: the shards of the keys' new store."""
     return [
         {
             b"slots": [slot for each in ranges for slot in (each.first, each.last)],
@@ -420,9 +425,9 @@ def migrated_shards(shards: Sequence[Shard]) -> Reply:
 
 
 def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
-    """Return CLUSTER NODES for the store that the keys have migrated to.
+    """Return the reply to CLUSTER NODES after a migration: the nodes of the keys' new store.
 
-    The first line is ``myself``, which describes this node.
+    ``myself`` is the line for this node, which comes first.
     """
     lines = [
         myself,
@@ -436,7 +441,7 @@ def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
 
 
 def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
-    """Return the CLUSTER NODES lines of one master of the target store, and of its replicas."""
+    """Return the CLUSTER NODES lines for a master and its replicas in the migration's target."""
     ranges = _slot_ranges_by_master(shards)[master]
     slots = " ".join(
         f"{each.first}-{each.last}" if each.first < each.last else f"{each.first}"
@@ -451,7 +456,10 @@ def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list
 
 
 def target_store_cluster_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
-    """Return CLUSTER REPLICAS for a master of the target store. Raises BadRequestError."""
+    """Return the reply to CLUSTER REPLICAS after the keys have migrated to another store.
+
+    Raises BadRequestError unless ``wanted`` is the id of a master of that store.
+    """
     for master in _slot_ranges_by_master(shards):
         if master.id == wanted:
             return [line.encode() for line in _target_store_node_lines(shards, master)[1:]]
@@ -461,7 +469,7 @@ def target_store_cluster_replicas(shards: Sequence[Shard], wanted: str) -> Reply
 
 
 def target_store_cluster_info(shards: Sequence[Shard]) -> Reply:
-    """Return CLUSTER INFO for the target store, counting this node as one of its nodes."""
+    """Return the reply to CLUSTER INFO after a migration: it describes the keys' new store."""
     nodes = {node for shard in shards for node in shard.nodes}
     return _format_cluster_info(
         is_ok=True, nodes_count=len(nodes) + 1, size=len(_slot_ranges_by_master(shards)), epoch=0
@@ -535,9 +543,9 @@ _SENTINEL_ALTERNATIVES: Final = {b"FAILOVER": _USE_FAILOVER}
 @handles("CLUSTER NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
-    # Some clients need a "myself" line even if this node has no data, as a witness or after a
-    # migration. That line describes a master without slots, so that clients send it no commands on
-    # keys.
+    # Some clients require a "myself" line. If this node serves no keys, because it is a witness or
+    # the keys have migrated, describe it as a master without slots. Clients then send it no
+    # commands on keys.
     name = to_redis_node_id(service.node.identity.member_id)
     address = Address(settings.advertise_host, settings.advertise_port)
     myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"

@@ -23,7 +23,7 @@ PATTERNS_MAX: Final = 1000
 
 @handles("FOLLOW")
 def follow(client: Client, argv: Argv) -> Reply:
-    """FOLLOW. Its reply is sent as a push, like the changes, so nothing is returned."""
+    """Start FOLLOW. Returns None, because replies are written directly to the client's stream."""
     if client.watcher is not None:
         raise BadRequestError("this connection follows keys already: open another, or say RESET")
     form = (
@@ -36,10 +36,11 @@ def follow(client: Client, argv: Argv) -> Reply:
 def create_watcher(
     client: Client, patterns: Sequence[bytes], since: int | None, form: MessageFormat
 ) -> tuple[Watcher, int]:
-    """Return a watcher, and the revision after which it starts.
+    """Create the watcher for a FOLLOW request. Return it, and the revision to start after.
 
-    ``since`` is the client's SINCE, if any. The revision 0 means that the current keys must be sent
-    first. The client must have an output buffer. Raises KVError or a RaftError.
+    ``since`` is the revision that the client gave with SINCE, or None to start now. If it is 0, the
+    returned revision is 0 too, which tells ``start_watching`` to send all existing keys first. The
+    client must have an output buffer. Raises KVError or a RaftError.
     """
     if len(patterns) > PATTERNS_MAX:
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")
@@ -48,7 +49,8 @@ def create_watcher(
         service.proposer.update_system_key(
             CHANGES_KEPT, USERS_LEVEL, lambda text: None if text else b"yes"
         )
-    # Catch up, so that the watcher starts after every write that any client may have seen.
+    # Wait until this node has applied all acknowledged writes, so that the stream starts after
+    # them.
     service.node.read_barrier(forward_to_leader=True)
     if migrated_error := service.store.migrated_error:
         raise migrated_error

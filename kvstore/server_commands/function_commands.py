@@ -1,7 +1,8 @@
-"""FUNCTION: manages the libraries whose functions FCALL calls.
+"""FUNCTION: manages the Lua libraries whose functions FCALL calls.
 
-The script worker first loads a library and reports its functions. The cluster's libraries are then
-updated by a compare-and-swap log entry, like users in ``kvstore/server_commands/acl_commands.py``.
+A new library is first loaded in the script worker, the process that runs Lua, to find out which
+functions it registers. Then the replicated list of libraries is updated by a compare-and-swap
+through the Raft log.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from kvstore.version import FUNCTIONS_LEVEL
 
 
 def _current_libraries(client: Client) -> list[Library]:
-    """Catch up, and return the cluster's libraries."""
+    """Return the function libraries, after waiting for all acknowledged writes to apply here."""
     service = client.service
     service.proposer.catch_up()
     with service.machine.lock:
@@ -60,7 +61,7 @@ def _load_in_worker(client: Client, codes: Sequence[bytes]) -> list[Library]:
 
 
 def _check_writable(client: Client) -> None:
-    """Raise the out-of-memory or disk error if writes that add data are rejected."""
+    """Raise an error if this node is refusing writes because its memory or disk is full."""
     if rejection := client.service.write_rejection():
         raise rejection
 
@@ -192,7 +193,8 @@ def _running_function(client: Client, found: Sequence[Library]) -> Reply:
     """Describe the long-running function, under its registered name, or return None."""
     names = {each.name.lower(): each.name for library in found for each in library.functions}
     for answer in client.service.cluster_queries.query_all(_RUNNING_QUERY).found:
-        # Only the primary reports a long-running function, so at most one answer is not empty.
+        # Take the first answer that is not empty. Only the primary gives one, and only while a
+        # function has been running for long.
         if answer:
             took_ms, *args = answer
             name = names.get(args[1].lower(), args[1])

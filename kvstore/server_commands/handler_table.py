@@ -32,7 +32,8 @@ from kvstore.server_commands import (  # noqa: F401
 from kvstore.server_commands.registration import COMMAND_HANDLERS, SUBCOMMAND_HANDLERS, Handler
 from kvstore.server_commands.subcommands import run_subcommand
 
-# A command with subcommands needs a handler of its own only if it does more than dispatch them.
+# By default, a command with subcommands just dispatches to them. A handler that is registered for
+# the command itself, as for CLUSTER, overrides that default.
 FUNCTIONS: Final[Mapping[str, Handler]] = {
     **{name: partial(run_subcommand, name) for name in SUBCOMMAND_HANDLERS},
     **COMMAND_HANDLERS,

@@ -1,21 +1,22 @@
 """INFO and MEMORY STATS, with Redis' field names.
 
-Rule 1: every field has Redis' meaning. For a feature that does not exist here, the field is 0 if 0
-is the truth, as for the number of forks. Otherwise the field is omitted.
-Rule 2: INFO must be cheap, because ioredis sends it on every connect. It never queries another node,
-and does no work per key or per client in Python, except for counting the blocked clients. Only the
-requested sections are built. The only thing that it waits for is a CONFIG SET in progress.
+Rule 1: every field means what it means in Redis. A field about a feature that does not exist here
+is omitted, unless 0 is a truthful value, as for the number of forks.
+Rule 2: INFO must be cheap, because ioredis sends it on every connect. It never queries another
+node, and does no work per key or per client in Python, except for counting the blocked clients.
+Only the requested sections are built. It waits for nothing but a CONFIG SET in progress.
 
-Memory: ``used_memory`` is what ``--max-memory`` counts. Python does not expose its allocator, so
-there is no ``allocator_*``. Scripts run in a separate process, so there is no ``used_memory_lua``.
+Memory: ``used_memory`` is the amount that is compared with ``--max-memory``. Python does not expose
+its allocator, so there is no ``allocator_*``. Scripts run in a separate process, so there is no
+``used_memory_lua``.
 
-Replication: ``slave0`` and so on are the other members, and their offsets are log indexes.
-``attached_replica0`` and so on are this node's Redis replicas. Their offsets and ``repl_backlog_*``
-count bytes.
+Replication: ``slave0`` and so on are the other members of the cluster, and their offsets are Raft
+log indexes. ``attached_replica0`` and so on are real Redis servers that replicate from this node.
+Their offsets, like ``repl_backlog_*``, count bytes.
 
-Commandstats and Latencystats: all reads share one timer, and so do all writes and all scripts. So
-each such command reports the mean of its group. Percentiles exist only for all reads and all
-writes.
+Commandstats and Latencystats: time is measured for three groups of commands (reads, writes and
+scripts), not for each command. So GET, for example, reports the mean time of all reads. Percentiles
+exist only for reads and for writes as a whole.
 """
 
 from __future__ import annotations
@@ -129,7 +130,7 @@ def replication_section(service: Service, status: NodeStatus) -> Mapping[str, ob
         others = connected_secondaries(status)
         fields: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
         fields |= {f"slave{n}": _format_secondary(other, status) for n, other in enumerate(others)}
-    # A witness must not report the role "slave", because load balancers would send it reads.
+    # A witness has no data. If it reported the role "slave", load balancers would send it reads.
     elif status.is_witness:
         fields = {"role": "witness", "connected_slaves": 0}
         fields |= _master_link_fields(service, status, known_primary(status))
@@ -138,7 +139,7 @@ def replication_section(service: Service, status: NodeStatus) -> Mapping[str, ob
         fields |= {
             "slave_read_repl_offset": status.last_index,
             "slave_repl_offset": status.applied_index,
-            # in Redis, 0 means that the node never becomes the master
+            # A learner reports priority 0, which in Redis means that it is never promoted.
             "slave_priority": 100 if status.is_voter else 0,
             "slave_read_only": int(not service.serves_as_secondary),
             "replica_announced": 1,
@@ -166,12 +167,13 @@ def _format_secondary(other: MemberStatus, status: NodeStatus) -> str:
 def _master_link_fields(
     service: Service, status: NodeStatus, primary: Member | None
 ) -> dict[str, object]:
-    """Return a secondary's ``master_*`` fields."""
+    """Return the ``master_*`` fields of INFO replication, for a node that is not the master."""
     fields: dict[str, object] = {}
     if primary is not None:
         fields = {"master_host": primary.host, "master_port": primary.port}
-    # A secondary hears only from the Raft leader, which may not be the advertised master. In that
-    # case, report the last contact with the leader.
+    # The node that is reported as master need not be the Raft leader, but a secondary gets
+    # heartbeats only from the leader. If the two differ, use the time since the last contact with
+    # the leader.
     silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
     heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
     fields |= {
@@ -214,8 +216,8 @@ def memory_section(service: Service) -> Mapping[str, object]:
     used_bytes, data_bytes = service.memory.used_bytes, service.store.memory_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, used_bytes)
     resident = resident_bytes()
-    # The memory that is counted besides the data is a constant, so it serves as both the overhead
-    # and the startup figure.
+    # ``used_bytes`` is the data plus a fixed allowance for the process. Report that allowance as
+    # both ``used_memory_overhead`` and ``used_memory_startup``.
     beside_bytes = used_bytes - data_bytes
     stream = service.redis_replicas.stream
     backlog_bytes = 0 if stream is None else stream.backlog_bytes
@@ -236,7 +238,8 @@ def memory_section(service: Service) -> Mapping[str, object]:
         "mem_fragmentation_bytes": resident - used_bytes,
         "mem_not_counted_for_evict": 0,
         "mem_replication_backlog": backlog_bytes,
-        "mem_total_replication_buffers": backlog_bytes,  # replicas share the backlog
+        # Replicas read from the shared backlog, and have no buffers of their own.
+        "mem_total_replication_buffers": backlog_bytes,
         "mem_clients_slaves": 0,
         "mem_cluster_links": 0,
         "active_defrag_running": int(service.defragmenter.is_running),
@@ -297,7 +300,8 @@ Section = Mapping[str, object]
 _RUN_ID: Final = secrets.token_hex(20)  # identifies this process
 _SYSTEM: Final = f"{platform.system()} {platform.release()} {platform.machine()}"
 _PROGRAM_PATH: Final = os.path.abspath(sys.argv[0])
-_CRON_HZ: Final = 10  # see ``kvstore/connections/cron.py``
+# How often per second the periodic tasks in ``kvstore/connections/cron.py`` run.
+_CRON_HZ: Final = 10
 _CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
@@ -326,8 +330,8 @@ class _Node:
 @handles("INFO")
 def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
-    # As in Redis, answer after any CONFIG SET that is in progress. Without a leader that would take
-    # too long, so don't wait then.
+    # Wait for any CONFIG SET in progress, so that INFO shows its effect, as in Redis. Skip that if
+    # there is no leader, because the CONFIG SET is then stuck.
     if client.service.node.has_leader:
         client.service.runtime_config.wait_for_config_sets()
     return info_text(client.service, argv, is_proxied=client.is_proxied)
@@ -393,7 +397,9 @@ def _is_loading(service: Service, status: NodeStatus) -> bool:
     if service.machine.is_loading:
         return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
-        return False  # a witness has no data, and stale reads work at once
+        # A witness has nothing to load, and with --replica-reads stale a node answers reads without
+        # catching up first.
+        return False
     return not (status.is_serving and service.has_caught_up)
 
 
@@ -554,5 +560,5 @@ _SECTIONS: Final[Mapping[str, Callable[[_Node], Section]]] = {
     "Cluster": lambda node: {"cluster_enabled": 0},
     "Keyspace": lambda node: _keyspace_section(node.service),
 }
-# These are shown only by name, or with "all".
+# The sections that INFO shows only if they are requested by name, or with "all".
 _ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})

@@ -59,8 +59,8 @@ def overview(service: Service) -> Document:
         "resident_bytes": resident_bytes(),
         "machine_bytes": process_memory_limit_bytes(),
         "policy": service.settings.memory_policy,
-        # Take the maximum, not the sum. Every node applies each eviction, but counts only those
-        # since its own start.
+        # Evictions go through the log, so every node counts the same ones, and a sum would be too
+        # high. The node that has run longest has the fullest count.
         "evicted_keys": max(evicted),
         "hits": sum(hits),
         "misses": sum(misses),
@@ -95,7 +95,10 @@ def _scan(client: Client, argv: Argv) -> Reply:
 
 
 def _parse_stratum(options: Argv) -> tuple[bytes, int]:
-    """Parse ``[LARGE|SMALL bytes]``. Raises BadRequestError."""
+    """Parse the options ``[LARGE|SMALL bytes]`` of MEMORY SCAN, which filter the keys by size.
+
+    Return the keyword and the size threshold, or (b"", 0) without options. Raises BadRequestError.
+    """
     if not options:
         return b"", 0
     if len(options) != 2 or options[0].upper() not in (b"LARGE", b"SMALL"):

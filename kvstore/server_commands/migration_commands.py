@@ -1,7 +1,8 @@
-"""HANDOVER: the server side of ``kv-cluster move``, which migrates all keys.
+"""HANDOVER: the server side of ``kv-cluster move``, which migrates all keys to another store.
 
-Each phase is stored in a system key, so it applies on all nodes across failovers. See
-``kvstore/state/migration.py``.
+The tool copies the keys, pauses writes with HANDOVER STOP to copy the last changes, and redirects
+the clients with HANDOVER FINISH. The pause and the redirect are part of the replicated state, so
+they hold on all nodes and survive failovers. See ``kvstore/state/migration.py``.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from kvstore.version import MIGRATION_LEVEL
 SCANNED_KEYS: Final = 1000
 READ_BYTES_MAX: Final = 1 << 20
 STOP_MS_MAX: Final = 10_000
-# How long HANDOVER STOP waits for unacknowledged pops, whose elements may still be requeued. Most
-# are acknowledged immediately.
+# How long HANDOVER STOP waits for clients to acknowledge the elements that they have popped with
+# BLPOP and the like. Until then, an element may still be put back into its key.
 POP_ACK_WAIT_S: Final = 0.5
 
 
@@ -40,7 +41,8 @@ def _handover_status(client: Client, argv: Argv) -> Reply:
     service.proposer.catch_up()
     with service.machine.lock:
         store = service.store
-        # Fail now if a member is too old to finish a migration, rather than after hours of copying.
+        # Check now that all members are new enough to finish a migration, so that it does not fail
+        # after hours of copying.
         if store.cluster_level.level < MIGRATION_LEVEL:
             raise NotYetKnownError.at(store.cluster_level.level, MIGRATION_LEVEL)
         fields = {
@@ -67,8 +69,8 @@ class _KeySnapshot(NamedTuple):
     """The values of some keys at one instant."""
 
     strings: dict[bytes, bytes]  # the string keys without an expiry, which is most keys
-    others: dict[bytes, int]  # the other keys, each with its PEXPIRETIME
-    frozen: Keyspace  # holds the values of ``others``
+    others: dict[bytes, int]  # maps each remaining key to its expiry, as PEXPIRETIME returns it
+    frozen: Keyspace  # a snapshot with the values of the keys in ``others``
     remaining: list[bytes]  # keys that exceeded the size limit, and must be requested again
 
     def encode(self) -> list[Reply]:
@@ -115,9 +117,9 @@ def _read(client: Client, argv: Argv) -> Reply:
 
 @handles("HANDOVER SCAN")
 def _scan(client: Client, argv: Argv) -> Reply:
-    """Return the next cursor, and the next keys in the format of HANDOVER READ.
+    """HANDOVER SCAN: return the next cursor, and a page of keys encoded as for HANDOVER READ.
 
-    This also works after the migration, when normal reads are redirected.
+    Unlike SCAN, this still works after the migration, when clients are redirected to the new store.
     """
     service = client.service
     service.proposer.catch_up()
@@ -148,8 +150,9 @@ def _read_value(keys: Keyspace, name: bytes) -> Reply:
 
 @handles("HANDOVER STOP")
 def _stop_writes(client: Client, argv: Argv) -> Reply:
-    """Stop all writes for the given time. Return a token for this stop, which HANDOVER FINISH
-    needs.
+    """HANDOVER STOP: pause all writes for ``argv[2]`` milliseconds.
+
+    Return a token that identifies this pause. HANDOVER FINISH must present it.
     """
     service, duration_ms = client.service, parse_int(argv[2])
     if not 0 < duration_ms <= STOP_MS_MAX:
@@ -161,7 +164,8 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
         last = MigrationState.decode(old)
         if last is not None and last.is_done:
             raise BadRequestError("all keys have moved already")
-        # An expired stop stays in the system key until the next log entry.
+        # A pause that has timed out is removed only by the next log entry, so check its deadline
+        # too.
         if last is not None and not last.is_pause_over(service.node.cluster_clock.now_ms()):
             raise BusyError("writes have stopped already")
         name = MigrationState(service.node.cluster_clock.now_ms() + duration_ms).encode()
@@ -173,9 +177,10 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
 
 
 def _await_pop_acks(service: Service) -> None:
-    """Wait until all popped elements are acknowledged, so that none can be requeued later.
+    """Wait until clients have acknowledged every element that a blocking pop gave them.
 
-    On timeout, allow writes again and raise BusyError.
+    An unacknowledged element could be put back later, after its key has been copied. On timeout,
+    end the write pause and raise BusyError.
     """
     until_s = service.clock.now_s() + POP_ACK_WAIT_S
     while service.store.deliveries:
@@ -187,9 +192,10 @@ def _await_pop_acks(service: Service) -> None:
 
 @handles("HANDOVER FINISH")
 def _finish(client: Client, argv: Argv) -> Reply:
-    """Complete the migration: redirect all keys to the given shards.
+    """HANDOVER FINISH: from now on, redirect all clients to the new store's shards in ``argv[3]``.
 
-    This fails if writes have resumed since the HANDOVER STOP whose token is ``argv[2]``.
+    ``argv[2]`` is the token from HANDOVER STOP. The command fails if that write pause has ended,
+    because the new store may then lack some writes.
     """
     try:
         done = MigrationState(shards=parse_shards(argv[3])).encode()
@@ -198,9 +204,9 @@ def _finish(client: Client, argv: Argv) -> Reply:
 
     def finish(old: bytes) -> bytes | None:
         if old == done:
-            return None  # an earlier attempt has done it
-        # The caller's stop has ended, so there may be writes that it has not copied. That is so
-        # even if another stop is active now.
+            return None  # this is a retry, and the migration is already finished
+        # The write pause that the caller began has ended, so there may be writes that it has not
+        # copied. A later pause does not help, so the token must match exactly.
         if old != argv[2]:
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done
@@ -216,7 +222,7 @@ def _resume_writes(client: Client, argv: Argv) -> Reply:
 
 
 def _end_write_pause(service: Service) -> None:
-    """Allow writes again, unless the keys have migrated."""
+    """End the write pause of HANDOVER STOP. Do nothing if the migration is already finished."""
     service.proposer.update_system_key(
         MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_write_pause(old) else None
     )

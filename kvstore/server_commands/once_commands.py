@@ -1,30 +1,32 @@
 """The ONCE subcommands that concern the connection, for this project's clients and kv-proxy.
 
-ONCE makes requests safe to retry. ``kvstore/client_state/batch_session.py`` explains its sessions
-and batches.
+ONCE makes requests safe to retry. A client sends its requests in numbered *batches* within a
+*session*, so the cluster can recognize a batch that is sent again.
+``kvstore/client_state/batch_session.py`` explains that part. This module has the helper commands:
 
     ONCE ID                          return a token that identifies this connection
     ONCE PROBE READ|LOCAL token...   check this node, and describe the connections with these tokens
     ONCE PROBE STATE [token...]      describe the connections and the node's state, without waiting
     ONCE NODES                       return the cluster's id, and the addresses of the data nodes
-    ONCE FROM token                  make WAIT cover the batches of that earlier connection too
-    ONCE FROM ticket                 continue a stopping node's subscriber: see ``pubsub_commands.py``
+    ONCE FROM token                  make WAIT cover the writes of that earlier connection too
+    ONCE FROM ticket                 resume subscriptions from a node that is shutting down
     ONCE PROXY [host:port]           declare that a proxy opened this connection, for that client
-    ONCE FENCE session batch...      end all attempts at these batches, whose clients have left
+    ONCE FENCE session batch...      cancel these batches of clients that have disconnected
     ONCE SCRIPTS sha...              return 1 for each script that this node has, else 0
     ONCE SCRIPT text                 cache a script as EVAL does, without running it
 
-A token begins with the cluster's id and a colon. If the token of FROM has another cluster's id, as
-after a restore, that connection's batches count as lost. NODES returns each address as
-``host:port``, this node's first.
+A token begins with the cluster's id and a colon. If FROM gets a token of another cluster, as after
+a restore, WAIT treats the earlier connection's writes as lost. FROM with a ticket is in
+``pubsub_commands.py``. NODES returns each address as ``host:port``, this node's first.
 
-PROBE takes up to 10,000 tokens. For each, it returns ``[is_executing, bytes_received, bytes_sent,
-ms since the last push or -1]``. It returns ``[]`` if the connection has ended, and nil if it
-belongs to another node. ``is_executing`` is 1 while the node owes a reply that it has not produced
-yet. With READ, PROBE first waits or fails like a read.
+PROBE lets a client that is waiting for a reply find out, over a second connection, whether the node
+is still working on it. It takes up to 10,000 tokens. For each, it returns ``[is_executing,
+bytes_received, bytes_sent, ms since the last push or -1]``. It returns ``[]`` if the connection has
+ended, and nil if it belongs to another node. ``is_executing`` is 1 while the node owes a reply that
+it has not produced yet. With READ, PROBE first waits or fails like a read.
 
-PROBE STATE is for failure detectors. Its last item is one of the following. A client stays at the
-node in the first two cases, and moves in the others. Nodes before version 0.10.0 answer with a
+PROBE STATE appends one of the following words to that reply. A client should stay at the node in
+the first two cases, and move to another in the others. Nodes before version 0.10.0 answer with a
 syntax error.
 
     SERVING       the node serves, however busy it is
@@ -32,15 +34,16 @@ syntax error.
     UNAVAILABLE   it is cut off, or refuses requests
     STOPPING      it is shutting down
 
-PROBE and PROXY need no login, so that neither a revoked password nor the throttle for wrong
-passwords makes a node look failed. That is safe because a token can't be guessed.
+PROBE and PROXY need no login. Otherwise a revoked password, or the rate limit on failed logins,
+would make a healthy node look dead. That is safe because a token can't be guessed.
 
 PROXY returns ``[token, --max-request-bytes, is logged in, is serving, seconds until a silent client
 counts as gone, whether a new connection would have this user without a login]``. Nodes before
-version 0.13.0 leave out the last two. From then on the node looks like a standalone master on this
-connection, and PROBE returns CLOSED for it once the node has closed it on purpose. With an address,
-the connection loses any trust that came from the proxy's host or certificate. The address is shown
-in place of the proxy's, but it grants nothing, because anybody can claim one.
+version 0.13.0 leave out the last two items. After PROXY, the node looks like a standalone master on
+this connection. If the node later closes the connection on purpose, PROBE returns CLOSED for it. If
+an address is given, the node shows it in place of the proxy's, and stops trusting the connection
+because of the proxy's host or certificate. The address itself grants no access, because anybody can
+claim one.
 
 These subcommands run on the event loop unless they have to wait. They never take the store lock,
 because a busy node must answer them too.
@@ -69,19 +72,22 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
-FENCES_MAX: Final = 50_000  # more than the number of connections that a proxy can have
+# The most batches in one ONCE FENCE. A proxy needs at most one for each of its connections, and it
+# has fewer than this.
+FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
 _IP_AND_PORT: Final = re.compile(rb"([\d.]{7,15}|\[[\da-f:.]{2,45}\]):\d{1,5}")
 
 
 class _Token(NamedTuple):
-    """Identifies a connection, uniquely across all clusters and restarts."""
+    """The reply to ONCE ID: it identifies a connection, uniquely across clusters and restarts."""
 
     cluster_id: str
     member_id: str
     client_id: int
-    # A random part, so that no other client can guess the token, and no later process repeats it.
+    # A random value. It keeps other clients from guessing the token, and keeps the token unique if
+    # a client id is reused after a restart.
     nonce: str
 
     def encode(self) -> bytes:
@@ -98,9 +104,10 @@ class _Token(NamedTuple):
 
 @handles("ONCE")
 def once(client: Client, argv: Argv) -> Reply:
-    """Dispatch a ONCE subcommand.
+    """Dispatch a ONCE subcommand to its handler.
 
-    A valid BATCH or RESUME is handled before it gets here, and so are the writes ACK and NACK.
+    BATCH, RESUME, ACK and NACK have no handler here. They get this far only if they are used
+    wrongly, and are refused.
     """
     subcommand = argv[1].upper()
     if client.parser is None or client.wire_protocol != "resp":
@@ -114,7 +121,10 @@ def once(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE HELLO")
 def _hello(client: Client, argv: Argv) -> int:
-    """Begin session mode, and return the lowest batch number that can open a session."""
+    """ONCE HELLO: switch the connection to retry-safe mode, in which writes come in batches.
+
+    Return the lowest batch number that the client may use. It is based on the cluster's clock.
+    """
     service = client.service
     _require_batch_sessions(client)
     client.session_mode = client.session_mode or BatchSessionMode(service.scripts.cache.added_count)
@@ -124,11 +134,16 @@ def _hello(client: Client, argv: Argv) -> int:
 
 
 def _require_batch_sessions(client: Client) -> None:
-    """Raise a RaftError or NotYetKnownError unless the cluster level allows batch sessions."""
+    """Raise NotYetKnownError unless all members are new enough to support ONCE.
+
+    May also raise a RaftError.
+    """
     service = client.service
     if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL:
         client.require_thread()
-        service.proposer.catch_up()  # this node may have just started
+        # A node that has just started may not have applied the entry that enabled the feature yet.
+        # Catch up with the log before refusing.
+        service.proposer.catch_up()
     if (level := service.store.cluster_level.level) < BATCH_SESSIONS_LEVEL:
         raise NotYetKnownError.at(level, BATCH_SESSIONS_LEVEL)
 
@@ -152,8 +167,8 @@ def _id(client: Client, argv: Argv) -> bytes:
 def _from(client: Client, argv: Argv) -> Reply:
     if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
         client.writes.has_inherited = True
-    # The token is from another cluster, so a restore may have lost that connection's writes. Record
-    # a write of term 0. No such entry is ever committed, so WAIT treats it as lost.
+    # The earlier connection was to another cluster, so its writes may have been lost in a restore.
+    # To make WAIT report that, record a fake write of term 0, which can never be committed.
     else:
         client.writes.uncommitted[0] = 1
     return OK
@@ -161,7 +176,11 @@ def _from(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE FENCE")
 def _fence(client: Client, argv: Argv) -> Reply:
-    """Commit one entry, after which no command of these batches can execute."""
+    """ONCE FENCE: cancel whatever has not executed yet of the given batches of requests.
+
+    A proxy sends this for clients that have disconnected, so that their writes can't take effect
+    late. It commits one log entry, after which the cluster refuses all commands of those batches.
+    """
     _require_batch_sessions(client)
     pairs = [*zip(argv[2::2], argv[3::2], strict=True)]
     if len(pairs) > FENCES_MAX:
@@ -170,8 +189,8 @@ def _fence(client: Client, argv: Argv) -> Reply:
         raise BadRequestError("a session or a batch is out of range")
     fences = [(NO_ENVELOPE, [b"FENCE", *pair, _AFTER_ALL_ATTEMPTS]) for pair in pairs]
     for reply, _ in write_results(client.service.proposer.propose(fences), len(fences)):
-        # Ignore EXPIRED and RESUME. If a session refuses the fence for these reasons, it refuses
-        # the batch's commands too.
+        # The errors EXPIRED and RESUME count as success. They mean that the cluster already refuses
+        # this batch's commands, which is the purpose of the fence.
         if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
             raise reply
     return OK
@@ -185,7 +204,10 @@ def _scripts(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE SCRIPT")
 def _script(client: Client, argv: Argv) -> Reply:
-    """Cache a script for a user who could also do that with EVAL or SCRIPT LOAD."""
+    """ONCE SCRIPT: cache a script without running it.
+
+    The user needs permission for EVAL, EVAL_RO or SCRIPT LOAD, each of which could cache it too.
+    """
     service, text = client.service, argv[2]
     ways = [b"EVAL", text, b"0"], [b"EVAL_RO", text, b"0"], [b"SCRIPT", b"LOAD", text]
     errors = [service.access.permission_error(client, registry.lookup(way), way) for way in ways]
@@ -196,7 +218,11 @@ def _script(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE PROBE")
 def _probe(client: Client, argv: Argv) -> Reply:
-    """Describe the connections with these tokens. With READ, first wait as a linearizable read does."""
+    """ONCE PROBE: report the activity of the connections whose tokens (from ONCE ID) are given.
+
+    With READ, first confirm that this node could serve a linearizable read. With STATE, append the
+    node's state, such as SERVING or STOPPING.
+    """
     service, mode = client.service, argv[2].upper()
     client.is_probing = True
     state: list[Reply] = []
@@ -214,7 +240,11 @@ def _probe(client: Client, argv: Argv) -> Reply:
 
 
 def _availability(service: Service) -> Availability:
-    """The node's availability for clients with batch sessions."""
+    """Return the node's availability, as ONCE PROBE STATE reports it.
+
+    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary, or if
+    the cluster does not support ONCE yet.
+    """
     found = service.node.internal.availability()
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
     if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL or (
@@ -225,7 +255,11 @@ def _availability(service: Service) -> Availability:
 
 
 def _describe_connection(service: Service, text: bytes) -> Reply:
-    """Return the item for one connection's token in the reply to ONCE PROBE."""
+    """Describe, for ONCE PROBE, the connection that has the token ``text``.
+
+    Return None if it belongs to another node, [] or CLOSED if it has ended, and otherwise its
+    activity counters.
+    """
     token = _Token.parse(text)
     if token.member_id != service.node.identity.member_id:
         return None
@@ -237,8 +271,8 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
     activity = found.activity
     pushed_s = activity.pushed_s
     push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
-    # Read ``is_executing`` before ``sent_bytes``. A reply that is produced in between then shows in
-    # at least one of the two.
+    # Read ``is_executing`` before ``sent_bytes``. In the other order, a reply that is finished
+    # between the two reads would show in neither, and the client would think its request was lost.
     return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
 
 

@@ -63,14 +63,16 @@ def _unsubscribe(client: Client, argv: Argv) -> Reply:
 
 
 def has_ticket(argv: Argv) -> bool:
-    """Whether a valid ONCE command is ``ONCE FROM ticket``, which resumes subscriptions."""
+    """Whether this validated ONCE command is the form of ONCE FROM that resumes subscriptions."""
     return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
 
 
 def redeem_ticket(client: Client, argv: Argv) -> Reply:
-    """Resume the subscriptions in a ticket that a stopping node has given to this client.
+    """ONCE FROM ticket: resume the subscriptions that this client had on another node.
 
-    The OK is sent as a push, ahead of the missed messages, so nothing is returned.
+    A node that shuts down gives each subscriber a ticket, which lists its subscriptions and the
+    last messages that it got. Returns None, because the OK is written directly to the client's
+    stream, ahead of the missed messages.
     """
     service, ticket = client.service, Ticket.parse(argv[2])
     if client.session_mode is None or client.is_subscribed:
@@ -165,8 +167,8 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
         return BadRequestError("Replica can't interact with the keyspace")
     if client.protocol == 3 or not client.is_subscribed:
         return None
-    # Allow ONCE FENCE. It is sent ahead of a client's write, and that write should get this error,
-    # not the fence.
+    # Also allow ONCE FENCE, which kv-proxy may insert before a client's own command. The error
+    # should go to the client's command, not to the inserted one.
     if spec.name in _ALLOWED_WHILE_SUBSCRIBED or [*argv[:2]] == [b"ONCE", b"FENCE"]:
         return None
     name = spec.name.lower()

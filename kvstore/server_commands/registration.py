@@ -24,7 +24,7 @@ SUBCOMMAND_HANDLERS: Final[dict[str, dict[bytes, Handler]]] = {}  # by command, 
 
 
 def handles(name: str) -> Callable[[_HandlerT], _HandlerT]:
-    """Register the handler of a declared command, such as "PING" or "CONFIG GET"."""
+    """Return a decorator that registers the handler of a command, such as "CONFIG GET"."""
     command, _, rest = name.partition(" ")
     subcommand = rest.encode()
     undeclared = f"declare {name} in kvstore/commands/server_command_specs.py"

@@ -1,10 +1,10 @@
-"""Cluster-wide CONFIG SET. The values are in one system key, so new nodes get them too.
+"""Applies CONFIG SET on all nodes, by storing the values in the replicated state.
 
-Rule 1: a cluster-wide value overrides the node's startup value, until ``CONFIG SET NAME default``
-removes it.
-Rule 2: a value is validated on the node that receives the command. Another node may run another
-version or have less memory. If that node can't use the value, it logs a warning and uses its startup
-value.
+Rule 1: a value from CONFIG SET overrides the value that each node was started with, until
+``CONFIG SET NAME default`` removes it. Nodes that join later get it too.
+Rule 2: only the node that receives the command validates the value. Another node may be unable to
+use it, for example because it runs another version. That node logs a warning, and uses the value
+that it was started with.
 
 ``apply_changes`` runs on the apply thread, the rest on client threads.
 """
@@ -46,14 +46,18 @@ def start(service: Service) -> None:
     service.runtime_config.startup_values = {name: current_value(service, name) for name in SCOPES}
     service.machine.local.system_key_hooks.add(partial(apply_changes, service), SETTINGS)
     apply_changes(service)
-    # Log the values, since they may be unexpected: a restored backup brings its own.
+    # Log the values from earlier CONFIG SETs, because the operator may not expect them. They may
+    # have come with a restored backup, for example.
     if cluster_values := service.runtime_config.cluster_values:
         values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
 
 
 def apply_changes(service: Service, names: Collection[str] = ()) -> None:
-    """Apply the cluster-wide settings that have changed, and reapply ``names``."""
+    """Apply the replicated CONFIG SET values that have changed since the last call.
+
+    The settings in ``names`` are applied even if they have not changed.
+    """
     config = service.runtime_config
     with config.lock:
         with service.machine.lock:
@@ -76,12 +80,13 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     except ValueError as error:
         log.warning("CONFIG SET %s is invalid at this node: %s", name, error)
         prepare_change(service, name, own)()
-    # Catch bugs too. The value is replicated, so an exception would crash all nodes after every
-    # restart.
+    # Catch even unexpected exceptions. The value is in the Raft log, so an exception would crash
+    # every node, and again after each restart.
     except Exception:
         log.exception("CONFIG SET %s has failed at this node", name)
-    # Warn if the value now overrides one from this node's flags or configuration file. Warn only
-    # once, and without the value, because a starting node may replay every earlier CONFIG SET.
+    # Warn if CONFIG SET now overrides a value from this node's flags or configuration file. A
+    # starting node may replay many old CONFIG SETs, so warn only at the first, and omit its value,
+    # which may be outdated.
     origin = name in BY_REDIS_NAME and service.settings.origins.get(BY_REDIS_NAME[name].name)
     if origin and had_effect and current_value(service, name) != own:
         log.warning(
@@ -91,8 +96,8 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
             name,
         )
     elif origin and not had_effect and value is None:
-        # A starting node may have replayed the warning above for a value that was later undone. Log
-        # the undo too, so that the last line about this setting is true.
+        # The override was removed. Log that too, so that an earlier "has no effect" warning,
+        # perhaps from replaying the log at startup, is not the last word on this setting.
         log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
 
 
@@ -119,8 +124,9 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
-    # Apply the values even if the cluster has them already. This node may still have a local value,
-    # set while a member ran an older version.
+    # The replicated values did not change, but apply them again anyway. This node may have a
+    # different value, from a CONFIG SET that stayed local because a member was too old to replicate
+    # it.
     if not is_new:
         apply_changes(service, new)
     return is_new

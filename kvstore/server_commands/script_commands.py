@@ -36,10 +36,10 @@ def run_in_worker(
     commands: Sequence[Argv],
     submit: Callable[[Sequence[ScriptRequest]], None] | None = None,
 ) -> Sequence[Reply]:
-    """Run commands as one script request, and wait for their replies.
+    """Run commands in the script worker (the Lua process), and wait for their replies.
 
-    The request is passed to ``submit``, which defaults to ``Service.run_scripts``. Raises KVError
-    or RaftError.
+    A caller may pass its own ``submit`` to send the request elsewhere, such as to the primary.
+    Raises KVError or RaftError.
     """
     if client.wire_protocol == "lines":
         raise BadRequestError(SCRIPTS_NEED_RESP)
@@ -104,12 +104,15 @@ def _compile(client: Client, code: bytes) -> None:
 
 
 def _scripts_are_replicated(service: Service) -> bool:
-    """Whether the cluster level allows loaded scripts in the replicated state."""
+    """Whether all members are new enough for SCRIPT LOAD to replicate scripts through the log."""
     return service.store.cluster_level.level >= LOADED_SCRIPTS_LEVEL
 
 
 def _evict_oldest_scripts(store: KeyValueStore, size_bytes: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield deletions of the oldest loaded scripts until one more of this size fits."""
+    """Make room for a new script of ``size_bytes`` by evicting the oldest loaded scripts.
+
+    Yield a (key, b"") pair for each script to evict. ``_update_loaded_scripts`` deletes those keys.
+    """
     count, size_bytes = len(store.scripts) + 1, sum(store.scripts.values()) + size_bytes
     for sha, its_bytes in store.scripts.items():
         if count <= SCRIPTS_MAX and size_bytes <= SCRIPTS_BYTES_MAX:
@@ -121,10 +124,10 @@ def _evict_oldest_scripts(store: KeyValueStore, size_bytes: int) -> Iterator[tup
 def _update_loaded_scripts(
     service: Service, texts: Callable[[KeyValueStore], Iterable[tuple[bytes, bytes]]]
 ) -> None:
-    """Set the system keys that ``texts`` yields as (name, value) pairs.
+    """Add or delete loaded scripts in the replicated state.
 
-    Each write is a compare-and-swap, which does nothing if another client has changed the key
-    first.
+    ``texts(store)`` yields (key, value) pairs, where an empty value deletes the key. Each pair is
+    written by compare-and-swap, so it is skipped if another client has changed that key meanwhile.
     """
     with service.machine.lock:
         store = service.store
@@ -138,10 +141,10 @@ def _update_loaded_scripts(
 
 
 def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
-    """Return 1 or 0 for each SHA-1: whether this node has cached that script from an EVAL.
+    """Return 1 or 0 for each SHA-1 in ``args``: whether the primary has cached it from an EVAL.
 
-    A secondary answers 0 for all. Only the primary's cache counts, because it has seen every EVAL
-    script.
+    SCRIPT EXISTS asks all nodes this, but only the primary sees every EVAL. So a secondary always
+    answers 0.
     """
     cache = service.scripts.cache
     return [b"%d" % (service.node.is_leader and cache.get_local(sha) is not None) for sha in args]
@@ -201,12 +204,15 @@ def kill(client: Client, argv: Argv) -> Reply:
 
 
 class ScriptCaller(NamedTuple):
-    """Executes INFO and PUBSUB for the scripts that run on this node. Thread ``script-scheduler``."""
+    """Executes INFO and PUBSUB when a Lua script calls them, on the thread ``script-scheduler``."""
 
     service: Service
 
     def call(self, argv: Argv) -> bytes:
-        """Return the encoded reply or error. The worker has checked the arity and permissions."""
+        """Execute the command, and return its reply or error in RESP.
+
+        The script worker has already checked the number of arguments and the user's permissions.
+        """
         try:
             if argv[0].upper() == b"INFO":
                 return encode_reply(info_text(self.service, argv))

@@ -1,11 +1,13 @@
 """Server commands, such as COMMAND, SAVE and ROLE.
 
-A handler takes the client and ``argv``, and returns the reply or raises a KVError. It runs on the
-client's own thread, so it may block, unless its command has the flag ``on_loop``. If it raises Raft's
-NoLeaderError, it is called again once there is a primary (``kvstore/execution/retrying_runner.py``).
+These conventions hold for all handlers in this package. A handler takes the client and ``argv``,
+and returns the reply or raises a KVError. It normally runs on the client's own thread, and may
+block. If its command has the flag ``on_loop``, it runs on the event loop and must not block. If it
+raises NoLeaderError, it is called again once there is a primary
+(``kvstore/execution/retrying_runner.py``).
 
-``@handles`` names the command or subcommand of a handler. Its usage, flags and help text are in
-``kvstore/commands/server_command_specs.py``.
+``@handles`` names the command or subcommand of a handler. The command's usage, flags and help text
+are in ``kvstore/commands/server_command_specs.py``.
 """
 
 from __future__ import annotations
@@ -57,7 +59,8 @@ def _visible_commands(client: Client) -> list[CommandSpec]:
 def _requested_names(client: Client, argv: Argv) -> list[str]:
     """Return the command names given to COMMAND INFO or DOCS. Raises TooLargeError."""
     names_max = len(_visible_commands(client))
-    # Limit the names, because each can produce a hundred bytes of reply.
+    # Limit the number of names. Each adds about a hundred bytes to the reply, so repeating a name
+    # could make the reply huge.
     if len(argv) - 2 > names_max:
         raise TooLargeError(f"COMMAND INFO and DOCS may name {names_max} commands at most")
     return [arg.upper().decode(errors="replace") for arg in argv[2:]]
@@ -71,7 +74,10 @@ def _command_info(client: Client, argv: Argv) -> Reply:
 
 
 def _info_entry(spec: CommandSpec) -> Reply:
-    """Return a COMMAND INFO entry. Tips, key specifications and subcommands are left empty."""
+    """Return one command's entry in the reply to COMMAND INFO.
+
+    Its last three fields (tips, key specifications and subcommands) are always empty.
+    """
     belongs_to = categories_of(spec)
     return [
         _full_name(spec),
@@ -244,13 +250,15 @@ def lastsave(client: Client, argv: Argv) -> Reply:
 
 
 def _catch_up(client: Client) -> None:
-    """Apply every write acknowledged on any node, so that the next save includes it."""
+    """Before SAVE or BGSAVE, wait until this node has applied every acknowledged write."""
     _sync_to_disk(client)
     try:
         client.service.node.read_barrier(forward_to_leader=True)
-    # After NoLeaderError, the handler may be called again once there is a primary.
+    # Keep the exception's type when raising it again below, because NoLeaderError makes the caller
+    # retry the command once there is a primary.
     except RaftError as error:
-        # Record the error for INFO too, because backup scripts may check only that.
+        # Also make INFO show ``rdb_last_bgsave_status:err``, because backup scripts may check that
+        # instead of the reply.
         client.service.rdb_saver.last_error = str(error)
         if isinstance(error, AskAgainError) or not isinstance(error, NoLeaderError):
             raise
@@ -265,7 +273,8 @@ def _catch_up(client: Client) -> None:
 def _sync_to_disk(client: Client) -> None:
     _require_disk(client)
     if client.service.settings.fsync == "no":
-        os.sync()  # the data is only in the page cache so far
+        # With --fsync no, the log may still be only in the page cache, so flush it.
+        os.sync()
 
 
 def _require_disk(client: Client) -> None:
@@ -307,7 +316,8 @@ def replconf(client: Client, argv: Argv) -> Reply:
             client.replication.rdb_only = parse_int(value) != 0
         elif option.lower() == b"rdb-filter-only":  # from redis-cli --functions-rdb
             client.replication.rdb_filter = _parse_rdb_filter(value)
-        # sent by Redis 8 and later
+        # Only Redis 8 and later announce this capability, so the replica can read the newer RDB
+        # format.
         elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):
             client.replication.dialect = Dialect.REDIS_7_4
         elif (

@@ -15,8 +15,7 @@ from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS
 def check_max_args(argv: Argv, args_max: int) -> None:
     """Raise Redis' error if there are more than ``args_max`` arguments.
 
-    A negative arity in the command table sets only a minimum, so handlers check the maximum with
-    this.
+    For a command with optional arguments, the arity in the command table checks only the minimum.
     """
     if len(argv) > args_max:
         raise wrong_subcommand(argv)

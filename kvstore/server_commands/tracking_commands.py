@@ -72,9 +72,10 @@ def _parse_mode(argv: Argv) -> TrackingMode:
 
 
 def _check_session_can_stay(client: Client) -> None:
-    """Redirect a client with a batch session to the primary now, if its first read would be.
+    """Redirect a client to the primary now, if this secondary would redirect its first read.
 
-    A later redirect would move it to a new connection, and it would lose its cache.
+    This applies to clients that retry by themselves (after ONCE HELLO). A later redirect would move
+    such a client to a new connection, and it would lose its client-side cache.
     """
     service = client.service
     is_served = client.is_readonly or client.is_served_by_any_node or service.is_starting

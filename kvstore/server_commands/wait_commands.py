@@ -1,13 +1,14 @@
 """WAIT and WAITAOF: how many nodes have all of a connection's writes.
 
 Rule 1: only connected voters with data count. A witness, a learner and a dead node do not.
-Rule 2: the node that the client is connected to is "local". All others are replicas, even the
+Rule 2: the node that the client is connected to is "local". All others count as replicas, even the
 primary.
-Rule 3: WAITAOF counts a node only if its running process has reported that it syncs its log.
-Rule 4: if a failover has lost one of the writes, no node counts, even if later writes have
-succeeded. Once WAIT has reported the loss, the client's next write clears it.
-Rule 5: a commit proves that a majority has the write. A secondary asks the primary only if the
-client wants more copies than that.
+Rule 3: WAITAOF counts a node only if that node has confirmed, since its last restart, that it
+fsyncs its log.
+Rule 4: if a failover has lost one of the client's writes, the answer is 0, even if later writes
+have succeeded. After WAIT has reported that, the client's next write starts afresh.
+Rule 5: a secondary knows that a majority has every committed write. It asks the primary for exact
+numbers only if the client wants more copies than that.
 
 The handlers run on the client's thread, like those of
 ``kvstore/server_commands/server_commands.py``.
@@ -53,7 +54,8 @@ def wait(client: Client, argv: Argv) -> Reply:
 def waitaof(client: Client, argv: Argv) -> Reply:
     """Wait until the connection's writes are synced to disk on the requested number of nodes.
 
-    Return 1 or 0 for this node, and the number of other voters that have synced them.
+    Return two numbers, as Redis does: 1 if this node has synced them (else 0), and how many other
+    voters have.
     """
     local, replicas, timeout_ms = parse_waitaof(argv)
     if local and client.service.settings.in_memory:
@@ -67,12 +69,15 @@ def waitaof(client: Client, argv: Argv) -> Reply:
 def _wait_for_counts(
     client: Client, wanted: Sequence[int], timeout_ms: int, count: Callable[[], Sequence[int]]
 ) -> Sequence[int]:
-    """Poll ``count`` until each number reaches ``wanted``, or the wait ends."""
+    """Call ``count()`` repeatedly until each of its numbers reaches the one in ``wanted``.
+
+    Stop early on timeout or if the client disconnects. Return the last numbers.
+    """
     _cover_inherited_writes(client)
     if client.command_state is IN_EXEC:  # as in Redis, nothing waits within a transaction
         return count()
-    # In Redis 0 means no timeout; here it means an hour. As in Redis, the wait ends when the client
-    # disconnects, so that abandoned threads don't pile up.
+    # A timeout of 0 means forever in Redis, but one hour here. The loop below also ends when the
+    # client disconnects, so that waiting threads don't pile up.
     deadline_s = client.service.clock.now_s() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
     client.transition("wait")
     client.update_blocked_index()
@@ -99,13 +104,13 @@ def _wait_for_counts(
 def _count_replicas(client: Client, wanted: int) -> int:
     """Return how many other voters have the client's last write.
 
-    Once ``wanted`` is reached, the result may be lower than the true number.
+    The counting may stop at ``wanted``, so the true number may be higher.
     """
     status = _status_or_require_primary(client)
     replicas, sure = _connected_replicas(status), 0
     if _is_committed_on_secondary(client, status):
-        # The commit proves that a majority has the write. Only the primary knows about the other
-        # nodes.
+        # The write is committed, so a majority has it. If that is enough copies, there is no need
+        # to ask the primary for the exact number.
         membership = client.service.node.membership
         sure = max(guaranteed_copies(membership), membership.witness_id is not None)
         sure = min(sure, len(replicas))
@@ -115,9 +120,9 @@ def _count_replicas(client: Client, wanted: int) -> int:
 
 
 def _count_synced(client: Client, wanted: int) -> Sequence[int]:
-    """Return WAITAOF's local count and replica count.
+    """Return the reply to WAITAOF: whether this node has synced the writes, and how many others.
 
-    Once ``wanted`` is reached, the replica count may be lower than the true number.
+    The counting of the others may stop at ``wanted``, so the true number may be higher.
     """
     status, service = _status_or_require_primary(client), client.service
     replicas, is_local, sure = _connected_replicas(status), False, 0
@@ -132,35 +137,35 @@ def _count_synced(client: Client, wanted: int) -> Sequence[int]:
 
 
 def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
-    """Whether this is a secondary that knows all of the client's writes to be committed."""
+    """Whether this node is a secondary, and knows that all of the client's writes are committed."""
     is_committed = client.writes.last_index <= status.commit_index and not _may_be_lost(client)
     return status.role is not Role.LEADER and is_committed
 
 
 def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
-    """Return what a secondary can conclude about the copies of a committed entry.
+    """Estimate, on a secondary, where the committed entry ``index`` is on disk.
 
-    That is whether this node has written the entry, and how many of ``replicas`` must have synced
-    it.
+    Return whether this node has written it, and a lower bound on how many of ``replicas`` have
+    synced it. The bound needs no match indexes, because it follows from the size of a majority.
     """
     is_local = service.node.internal.is_stable(index)
     membership = service.node.internal.membership_if_settled()
-    # During a membership change, the entry may have been committed by a majority of the former
-    # voters, so nothing is certain.
+    # During a membership change it is unknown which set of voters committed the entry, so claim no
+    # replicas.
     if membership is None:
         return is_local, 0
-    # A majority has the entry. Assume the worst case, in which that majority includes every voter
-    # that does not count here. Also allow for one voter fewer, because the primary may have removed
-    # one and committed the entry with a majority of the rest.
+    # A majority has the entry. For a lower bound, subtract from it every voter that is not a
+    # connected, fsyncing replica. Use the majority of one voter fewer, in case the primary has just
+    # removed a voter and this node does not know yet.
     quorum = (len(membership.voters) + 1) // 2
     uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
     return is_local, max(0, quorum - len(uncounted))
 
 
 def _status_or_require_primary(client: Client) -> NodeStatus:
-    """Return the node's status.
+    """Return the node's status, after checking that this node may serve the client.
 
-    Raises a RaftError if this is a secondary, and only the primary may serve this client.
+    On a secondary, raises a RaftError if the client has to be redirected to the primary.
     """
     status = client.service.node.status()
     if status.role is not Role.LEADER and not client.is_served_by_any_node:
@@ -193,10 +198,11 @@ def _may_be_lost(client: Client) -> bool:
 
 
 def _cover_inherited_writes(client: Client) -> None:
-    """Make WAIT cover the writes of the client's earlier connections too (see ONCE FROM).
+    """Make WAIT cover the writes that the client made before it reconnected. Raises a RaftError.
 
-    Those writes were in a batch session, so they were committed before their replies. Their indexes
-    are unknown, so this catches up and uses the applied index. Raises a RaftError.
+    This applies if the client has named its earlier connection with ONCE FROM. The log indexes of
+    those writes are unknown, but they were committed before they were acknowledged. So after a read
+    barrier, this node's applied index is at least as high, and WAIT waits for that index.
     """
     if client.writes.has_inherited:
         service = client.service
@@ -212,7 +218,8 @@ def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
     """Return the members whose logs have the client's last write, as far as the primary knows."""
     is_primary = status.role is Role.LEADER
     progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
-    # Check this after getting the match indexes, because the primary may have changed meanwhile.
+    # Check for lost writes only after getting the match indexes. After a failover in between, those
+    # indexes could refer to entries that have replaced the client's writes.
     if _may_be_lost(client):
         return set()
     return {member for member, match in progress.items() if match >= client.writes.last_index}
@@ -237,7 +244,10 @@ _MATCH_QUERY: Final = ClusterQuery("MATCH INDEXES", _report_match_indexes, reads
 
 
 def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
-    """Ask the primary for its ``_match_indexes``. Empty if there is none, or it does not answer."""
+    """Ask the primary for the match index of each member.
+
+    The result is empty if there is no primary, or it does not answer.
+    """
     primary = next((each for each in status.members if each.member == status.leader), None)
     if primary is None:
         return {}
@@ -245,7 +255,8 @@ def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
         answer = service.cluster_queries.query_one(primary.member.member_id, _MATCH_QUERY) or ()
         pairs = zip(answer[::2], answer[1::2], strict=True)
         return {member_id.decode(): int(index) for member_id, index in pairs}
-    # An older version has no such query, so it is asked over a new connection to its peer port.
+    # An older primary does not support that query. Send it CLUSTER instead, whose reply has the
+    # match indexes too.
     cluster_info = service.query_member(primary.member, "CLUSTER") or {}
     return {
         each["member_id"]: each["match_index"]
@@ -272,10 +283,9 @@ _FSYNC_QUERY: Final = ClusterQuery("SYNCS", _report_fsync_policy, reads=True)
 
 
 def _fsyncing_nodes(service: Service, members: Set[MemberId]) -> set[MemberId]:
-    """Return the nodes among ``members`` that sync their logs to disk before they acknowledge.
+    """Return the nodes among ``members`` that fsync their logs before they acknowledge an entry.
 
-    The answers are cached, so the nodes are queried again only if one has no answer from its
-    current process.
+    Each node's answer is cached until that node restarts, because a restart can change its setting.
     """
     known = service.syncing_processes
 

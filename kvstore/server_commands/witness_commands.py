@@ -32,8 +32,8 @@ _WITNESS_PERMISSIONS: Final = with_rules(
     &[-+]*
     """.split(),
 )
-# Some Sentinel clients subscribe to the pattern "*", so it is allowed. Channels other than
-# Sentinel's are refused, because no message for them would reach a witness.
+# A witness allows PSUBSCRIBE *, because some Sentinel clients send it. Otherwise it allows only
+# Sentinel's own channels, since messages on other channels never reach a witness.
 _MATCH_ALL: Final = [b"*"]
 
 
@@ -48,7 +48,8 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
         return None
     service = client.service
     follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
-    # A plain-text client must be sent to the Raft leader, not to the advertised master.
+    # Redirect a plain-text client to the Raft leader, the only node that serves it. A Redis client
+    # goes to the node that is advertised as master, which may be a secondary.
     status = (
         service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
     )
@@ -61,5 +62,8 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
 
 
 def _follows_redirects(client: Client) -> bool:
-    """Whether the client handles MOVED and CLUSTERDOWN. Others get a human-readable error."""
+    """Whether the client understands the errors MOVED and CLUSTERDOWN.
+
+    A client that does not is sent an ordinary error with an explanation instead.
+    """
     return client.wire_protocol == "lines" or client.is_cluster_aware

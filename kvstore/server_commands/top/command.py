@@ -133,8 +133,8 @@ def _merge_commands(summaries: Sequence[Summary]) -> list[Command]:
             row = rows.setdefault(name, Command(name=name, calls=0, time_ms=0.0))
             row["calls"] += calls
             row["time_ms"] = round(row["time_ms"] + 1000 * took_s, 3)
-    # The reads of this project's own tools are timed, but their calls are not counted. Drop the
-    # rows that have only such time.
+    # Commands such as SCAN that this project's own tools send add to a command's time, but not to
+    # its call count. Drop their rows if no application has called them.
     called = (row for row in rows.values() if row["calls"] or row["name"] not in _TOOL_READS)
     return sorted(called, key=itemgetter("time_ms", "calls", "name"), reverse=True)
 
@@ -206,7 +206,7 @@ def _merge_keys(summaries: Sequence[Summary], total: int, visible: Visibility) -
             percent=round(100 * count / total),
         )
         for (database, key), count in counts.most_common(ROWS_SHOWN_MAX)
-        if 100 * count >= total  # less than a percent is not hot
+        if 100 * count >= total  # omit keys with less than 1 % of all requests
     ]
 
 

@@ -1,8 +1,9 @@
-"""One node's share of TOP: its recent activity, summarized for the node that asks.
+"""Summarizes one node's recent activity for the TOP command.
 
-Nothing is filtered here, because the asking node applies the ACL. The cost depends on the number of
-request samples of the last minute (a few thousand), and on the number of active or blocked clients.
-The store lock is not taken.
+The node that received TOP collects these summaries from all nodes. It also hides what the user's
+ACL forbids, so nothing is filtered here. The cost depends on the number of requests that were
+sampled in the last minute (a few thousand), and on the number of active or blocked clients. The
+store lock is not taken.
 """
 
 from __future__ import annotations
@@ -29,45 +30,55 @@ from kvstore.state.local.slow_log import SlowLogEntry, truncated_arg, truncated_
 from kvstore.statistics.recent import WINDOW_S, Interval, RequestSample
 from raft.util.json_input import parse_json
 
-# The most rows in each list that a node returns. This is more than TOP shows, because the rows of
-# all nodes are added up, and the ACL may hide some.
+# The most rows in each list of a node's summary. TOP shows fewer, but it first adds up the rows of
+# all nodes, and drops those that the user may not see.
 ROWS_MAX: Final = 100
 # How far back to look in the slow log. The status page's chart covers the same time.
 SLOW_LOG_S: Final = 3600
 SLOW_ENTRIES_MAX: Final = 10
-# A key or client with fewer samples is left out. It may have been sampled by chance, and its
-# estimate would be far too high.
+# A key or client must occur in this many sampled requests to be reported. One that was sampled just
+# once or twice by chance would get far too high an estimate.
 SAMPLES_MIN: Final = 3
 
 _Item = TypeVar("_Item")
 
 
 class Summary(TypedDict):
-    """The part of a node's answer that travels as JSON, where a tuple becomes a list."""
+    """One node's recent activity, for TOP. It is sent as JSON, so the tuples arrive as lists."""
 
     node: NodeSummary
     window_s: float
-    is_disk_stuck: bool  # only nodes of version 0.8.0 read this
-    commands: list[tuple[str, int, float]]  # name, calls, seconds
-    clients: list[tuple[str, str, str, int, str]]  # host, name, user, requests, busiest address
-    keys: list[tuple[int, str, int]]  # database, key, requests
-    blocked: list[tuple[str, int, str | None, int, float]]  # the fields of ``BlockedClients``
-    largest_reply: tuple[int, float, list[str]] | None  # bytes, age in seconds, arguments
-    running_script: tuple[float, list[str]] | None  # seconds so far, arguments
+    # This field is sent only for nodes of version 0.8.0, which still read it.
+    is_disk_stuck: bool
+    # For each command: (name, number of calls, total seconds).
+    commands: list[tuple[str, int, float]]
+    # For each busy client: (host, name, user, number of requests, ip:port of its busiest
+    # connection).
+    clients: list[tuple[str, str, str, int, str]]
+    # For each hot key: (database, key, number of requests).
+    keys: list[tuple[int, str, int]]
+    # For each group of blocked clients: (command, database, key, number of clients, longest wait in
+    # seconds).
+    blocked: list[tuple[str, int, str | None, int, float]]
+    # The largest recent reply: (size in bytes, age in seconds, the command's arguments).
+    largest_reply: tuple[int, float, list[str]] | None
+    # A script that has been running for long: (seconds so far, its arguments).
+    running_script: tuple[float, list[str]] | None
     errors: NotRequired[dict[str, int]]  # the number of error replies, by error code
-    connections: NotRequired[list[tuple[str, str, str, int]]]  # the fields of ``ConnectionGroup``
+    # For each group of connections: (host, client name, user, number of connections).
+    connections: NotRequired[list[tuple[str, str, str, int]]]
 
 
 class NodeActivity(NamedTuple):
     """One node's answer to the TOP query."""
 
     summary: Summary
-    # The slowest commands of the last hour, plus the slowest one within the last WINDOW_S.
+    # The slowest commands of the last hour, plus the slowest one of the last minute.
     slow_entries: Sequence[SlowLogEntry]
 
     @classmethod
     def decode(cls, answer: Argv) -> NodeActivity:
-        """Decode the answer of ``ACTIVITY_QUERY``."""
+        """Decode what a node has sent in reply to ``ACTIVITY_QUERY``."""
         _, [(summary,), *entries] = decode_argvs(*answer)
         return cls(cast("Summary", parse_json(summary)), [*map(SlowLogEntry.decode, entries)])
 
@@ -150,10 +161,11 @@ def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
 
 
 def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
-    """Return the sampled items with the highest total weight, each with that total.
+    """Return the most frequent items, each with its estimated number of requests.
 
-    An item with very few samples is left out, unless its weights are 1, which means that every
-    request was recorded.
+    ``weighted`` has one (item, weight) pair per sample, where the weight is the number of requests
+    that the sample stands for. An item with fewer than SAMPLES_MIN samples is left out as
+    unreliable, unless all its weights are 1, which makes its count exact.
     """
     weights: defaultdict[_Item, list[int]] = defaultdict(list)
     for item, weight in weighted:
@@ -169,8 +181,8 @@ def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
 def _busiest_clients(samples: Sequence[RequestSample]) -> list[tuple[str, str, str, int, str]]:
     """Return the busiest clients, with connections grouped by host, client name and user.
 
-    Single connections say little, because a pool has many, and some applications open one per
-    request.
+    Ranking single connections would hide a busy application that spreads its requests over a pool,
+    or opens a connection for each request.
     """
     connections = Counter[tuple[str, bytes, str]]()
     for weight, address, name, user, _, _ in samples:
@@ -199,7 +211,7 @@ def _blocked_clients(
             spec = registry.lookup(blocked.argv)
             command = spec.name
             key = decode_arg(truncated_arg(registry.keys_of(spec, blocked.argv)[0]))
-        if command:  # empty if the client has been served meanwhile
+        if command:  # skip a client that has been unblocked meanwhile
             waits_s[command, client.database, key].append(now_s - client.last_request.at_s)
     rows = [(*group, len(each), max(each)) for group, each in waits_s.items()]
     return heapq.nlargest(ROWS_MAX, rows, key=lambda row: row[3])

@@ -27,18 +27,19 @@ class Visibility:
         self.has_clients = self._user.can_run([b"CLIENT", b"LIST"])
 
     def has_key(self, text: str, database: int | None = None) -> bool:
-        """Whether the user may read this key. A ``database`` of None means that it is unknown."""
+        """Whether the user may read the key ``text``. Pass no ``database`` if it is unknown."""
         user, key = self._user, encode_arg(text)
-        # A key that was truncated can't be matched against the user's key patterns.
+        # Long keys are truncated in the report, and then can't be matched against the user's key
+        # patterns. Show them only to a user who may read all keys.
         is_whole = len(key) <= SLOW_ARG_BYTES_MAX
         can_read = user.can_read_key(key) if is_whole else user.can_read_all_keys
         return can_read and user.can_use_database(database)
 
     def arguments(self, args: Sequence[str]) -> list[str]:
-        """Return a slow command's arguments as this user may see them.
+        """Return the part of a slow command that this user may see.
 
-        Any argument could reveal a key or its value. So a user who can't read all keys gets only
-        the command's name, and its first key if that is readable.
+        Any argument could reveal a key or its value. So only a user who may read all keys gets all
+        arguments. Others get the command's name, and its first key if they may read that key.
         """
         has_all_keys = self._user.can_read_all_keys and self._user.can_use_database(None)
         return [*args] if has_all_keys else self._name_and_key(args)
@@ -53,7 +54,8 @@ class Visibility:
 
     def _name_and_key(self, args: Sequence[str]) -> list[str]:
         argv, keys = [*map(encode_arg, args)], []
-        # The keys can't be found for an internal command, or if the arguments were truncated.
+        # Show no key if the lookup fails, as it does for an internal command or for arguments that
+        # the slow log has truncated.
         with suppress(KVError, LookupError, ValueError):
             keys = [*map(decode_arg, registry.keys_of(registry.lookup(argv), argv)[:1])]
         return [args[0].upper(), *filter(self.has_key, keys)]
