@@ -1,14 +1,15 @@
-"""Translates the variables, files and volume of Bitnami's images into Redis' directives.
+"""Makes the container image a drop-in replacement for Bitnami's Redis and Valkey images.
 
-A node's data can be in Bitnami's volume, or in this image's own data directory.
+It translates their environment variables and mounted files into Redis directives. It also chooses
+between two places for the data: Bitnami's volume, and our image's own data directory.
 
-Rule 1: as in Bitnami's images, a mounted redis.conf replaces the variables, and the command line
-wins over both.
+Rule 1: as in Bitnami's images, the variables are ignored if a redis.conf is mounted, and the
+command line overrides both.
 
-Rule 2: a node that already has its data in the image's own directory keeps using it. Versions
+Rule 2: a node that already has its data in our image's own directory keeps using it. Versions
 before 0.10.0 always put it there.
 
-Rule 3: a node never starts empty in one of these two directories while the other has data.
+Rule 3: a node never starts empty in one of the two directories while the other has data.
 
 ``kvstore/settings/container.py`` handles the variables for passwords and extra flags, which other
 images have too.
@@ -33,9 +34,10 @@ from raft.storage.wal_format import IDENTITY_NAME
 ROOT = Path("/")
 PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
 _REDIS_FILES: Final = ("*.rdb", "*.aof", "appendonlydir/*")
-_LOADED_FILES: Final = ("dump.rdb", "appendonly.aof", "appendonlydir/*")  # Redis' default names
+# The data files that Redis loads at startup, under their default names.
+_LOADED_FILES: Final = ("dump.rdb", "appendonly.aof", "appendonlydir/*")
 _STORES: Final = (IDENTITY_NAME, f"kv-stores/*/{IDENTITY_NAME}")
-# For each variable suffix, the directive that takes the variable's value unchanged.
+# The variables that map directly to a directive: REDIS_PORT_NUMBER=7000 becomes ``port 7000``.
 _DIRECTIVES: Final = {
     "PORT_NUMBER": "port",
     "AOF_ENABLED": "appendonly",
@@ -50,8 +52,9 @@ _TLS_DIRECTIVES: Final = {
     "TLS_CA_FILE": "tls-ca-cert-file",
     "TLS_AUTH_CLIENTS": "tls-auth-clients",
 }
-# These directives secure a node. If the node is started with our own flags and so can't apply them,
-# it refuses to start instead of ignoring them.
+# The directives that matter for security. A node that is started with KV Store's own flags does not
+# apply Bitnami's settings. If those include one of these directives, it refuses to start rather
+# than run unprotected.
 PROTECTIVE_DIRECTIVES: Final = ("aclfile", "rename-command", "tls-port")
 
 
@@ -81,15 +84,16 @@ def variable(environ: Mapping[str, str], suffix: str) -> tuple[str, str]:
 class BitnamiSettings:
     """The configuration that Bitnami's image would derive from this container's environment."""
 
-    data_dir: Path  # a directive or flag can override this
+    data_dir: Path  # the default; a ``dir`` directive or --data-dir overrides it
     directives: list[Directive]
     warnings: list[str]
 
 
 def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> BitnamiSettings:
-    """Translate Bitnami's variables, mounted files and volume. Raises ConfigError.
+    """Translate Bitnami's variables, mounted files and volume into directives and a data directory.
 
-    ``own_dir`` is the image's data directory. ``has_file`` says whether the command names a settings file.
+    ``own_dir`` is our image's default data directory. ``has_file`` is true if the container's
+    command names a configuration file, which then replaces Bitnami's. Raises ConfigError.
     """
     volume = Path(named) if (named := variable(environ, "DATA_DIR")[1]) else _find_volume()
     data_dir, warnings = _choose_directory(volume, own_dir)
@@ -105,7 +109,8 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
         ]
     else:
         if volume is not None and not has_file:
-            directives.append(Directive("appendonly", ("yes",), str(volume)))  # Bitnami's default
+            # Bitnami's images have ``appendonly yes`` by default.
+            directives.append(Directive("appendonly", ("yes",), str(volume)))
         directives += variables
         named = variable(environ, "OVERRIDES_FILE")[1]
         overrides = Path(named) if named else _mounted("mounted-etc/overrides.conf")
@@ -125,11 +130,12 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
 
 
 def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
-    """Return whether to apply this directive to a node whose data may be from an older version.
+    """Return whether to apply one of Bitnami's directives to a node that already has data.
 
-    Older versions don't read Bitnami's files, so the node may have run with lines that this version
-    refuses. Some of those are skipped with a warning, and ``dir`` is ignored. A line about
-    passwords, users or TLS is never skipped, even if it is invalid.
+    Older versions ignore Bitnami's files, so an upgraded node may have lines there that would now
+    keep it from starting. An unsupported ``loadmodule``, ``replicaof``, ``cluster-enabled`` or
+    ``rename-command`` is therefore skipped with a warning. ``dir`` is skipped so that the node
+    keeps its data. All other lines are applied.
     """
     if directive.name in ("loadmodule", "replicaof", "cluster-enabled", "rename-command"):
         try:
@@ -141,17 +147,20 @@ def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
 
 
 def _choose_directory(volume: Path | None, own_dir: Path) -> tuple[Path, list[str]]:
-    """Choose between Bitnami's volume and the image's own directory. Returns it with any warnings."""
+    """Choose the data directory: Bitnami's ``volume``, or our image's ``own_dir``.
+
+    Return the directory, and warnings about the one that is not used.
+    """
     if volume is None or volume.absolute() == own_dir:
         return own_dir, []
-    if os.path.exists(own_dir / IDENTITY_NAME):  # a node that has data here keeps using it
+    if os.path.exists(own_dir / IDENTITY_NAME):  # the node already has its data in ``own_dir``
         return own_dir, [
             f"this node keeps its data in {own_dir}, where it found it, and does not use {volume}. "
             f"Unless {own_dir} is a named volume, a new container loses that data. Stop the node, "
             f"and move all files from {own_dir} to {volume}"
         ]
-    # This server's own data takes priority over Redis' files, so that a dump that appears later
-    # can't change the choice.
+    # Use the first place that has data. Look for KV Store's files before Redis' files, so that a
+    # dump.rdb that appears later can't make the node switch directories.
     places = (volume, _STORES), (own_dir, _STORES), (volume, _REDIS_FILES), (own_dir, _LOADED_FILES)
     chosen = next((place for place, patterns in places if _has_any(place, patterns)), volume)
     if chosen == own_dir:
@@ -168,8 +177,8 @@ def _find_volume() -> Path | None:
     directories = [top / product.lower() / "data" for product in PRODUCTS]
     mounted = [each for each in directories if any(map(_is_mount_point, (each, each.parent)))]
     if not mounted and _is_mount_point(top):
-        # Docker copies all these directories from the image into a new volume, so prefer the one
-        # that has files.
+        # If all of /bitnami is mounted, the directories for Redis, Valkey and KeyDB all exist,
+        # because Docker copies them from the image. Prefer the one that is not empty.
         mounted = sorted(directories, key=lambda each: not any(each.glob("*")))
     return next(iter(mounted), None)
 
@@ -177,7 +186,8 @@ def _find_volume() -> Path | None:
 def _is_mount_point(path: Path) -> bool:
     """Return whether ``path`` is a mount point, even a bind mount that ``os.path.ismount`` misses."""
     with suppress(OSError):
-        pattern = rb"(?m)^(\S+ ){4}%s " % re.escape(os.fsencode(path))  # proc_pid_mountinfo(5)
+        # The fifth field of each line in mountinfo is a mount point: see proc_pid_mountinfo(5).
+        pattern = rb"(?m)^(\S+ ){4}%s " % re.escape(os.fsencode(path))
         if re.search(pattern, Path("/proc/self/mountinfo").read_bytes()):
             return True
     return os.path.ismount(path)

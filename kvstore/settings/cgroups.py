@@ -13,8 +13,8 @@ MOUNT_POINT: Final = Path("/sys/fs/cgroup")
 def cgroup_directories(controller: str, membership: Path, mount_point: Path) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors, for cgroup v1 and v2.
 
-    Some of them may not exist. A container can see the host's path for its cgroup, although that
-    cgroup is mounted as the root.
+    Some may not exist. In a container, /proc/self/cgroup may give the path on the host, while only
+    the container's own cgroup is mounted, at the root.
     """
     try:
         lines = membership.read_text(encoding="utf-8", errors="surrogateescape").splitlines()

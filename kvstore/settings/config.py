@@ -49,9 +49,9 @@ LogFormat = Literal["text", "json"]
 
 MEMORY_POLICIES: Final[tuple[MemoryPolicy, ...]] = get_args(MemoryPolicy)
 
-# The exit statuses for problems that a restart can't fix. A process manager must not keep
-# restarting the server after them.
-EXIT_CONFIG: Final = 78  # wrong data, name or cluster; EX_CONFIG in sysexits.h
+# The exit statuses for problems that a restart can't fix. A process manager should not restart the
+# server after these.
+EXIT_CONFIG: Final = 78  # the data directory, node name or cluster is wrong (EX_CONFIG)
 EXIT_REMOVED: Final = 79  # the node was removed from its cluster
 
 PEER_PORT_OFFSET: Final = 10_000  # the same offset as Redis Cluster's bus port
@@ -61,17 +61,20 @@ LOCAL_PORTS: Final = (6379, 6380, 6381)  # where a node without --join looks for
 REQUEST_BYTES_RANGE: Final = (1024, 64 * 1024**2)
 LOG_BYTES_MIN: Final = 1024**2
 LOG_BYTES: Final = 64 * 1024**2
-# A witness keeps a longer log, because it must cover the time for which a data node is down.
+# A witness keeps a longer log. While one data node is down, the witness has the only other copy of
+# the new entries.
 WITNESS_LOG_BYTES: Final = 1024**3
 EVERY_INTERFACE: Final = ("0.0.0.0", "::")
 # The default permissions of --unix-socket. Connecting needs write permission, which this gives to
 # the node's user and the file's group.
 SOCKET_MODE: Final = 0o660
 MEMORY_DIR: Final = Path("/dev/shm")  # Linux's memory-backed file system
-# With two heartbeats, a secondary can miss one without starting an election.
+# The election timeout must span at least two heartbeats, so that a single lost heartbeat does not
+# cause an election.
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN: Final = 2
 SILENCE_S_MAX: Final = 12 * 3600
-SLOW_COMMANDS_MAX: Final = 100_000  # each slow log entry takes up to 4 KiB
+# The upper limit of ``slowlog-max-len``. It bounds memory, as each entry takes up to 4 KiB.
+SLOW_COMMANDS_MAX: Final = 100_000
 # The level in Python's ``logging`` for each value of ``log_level``.
 LOG_LEVELS: Final = {
     "debug": 10,
@@ -94,7 +97,7 @@ class OwnAddressUnknownError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class RawValue:
-    """The unparsed text of a setting, and where it came from, for error messages."""
+    """The unparsed text of a setting. ``origin`` names its flag, variable or line, for errors."""
 
     text: str
     origin: str
@@ -110,22 +113,28 @@ class Mistake(str):
 class RedisOptions:
     """The options from a redis.conf, or from Redis images' variables, that have no flag here."""
 
-    is_given: bool = False  # the node was started with Redis' command line or configuration
-    is_single_node: bool = False  # it was, and no setting names a cluster
-    password: str = field(default="", repr=False)  # requirepass
-    is_protected: bool = True  # False: users without a password may come from any host
-    # Each ``user`` directive, as where it was read and its words.
+    is_given: bool = False  # whether the node was started like a Redis, as with a redis.conf
+    # Whether the node was started like a Redis and without a flag such as --join, so that it runs
+    # alone.
+    is_single_node: bool = False
+    password: str = field(default="", repr=False)  # the value of ``requirepass``
+    # Redis' ``protected-mode``. If it is off, users without a password may connect from any host.
+    is_protected: bool = True
+    # The ``user`` directives, each as (origin, arguments). An origin is, for example, "redis.conf:
+    # line 3".
     users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)
-    data_files: RedisDataFiles | None = None  # see ``Settings.redis_files``
-    # Further addresses from ``bind``, which serve only clients. A leading dash marks an optional
-    # one.
+    # Redis' file locations; read them through ``redis_files``
+    data_files: RedisDataFiles | None = None
+    # The addresses in ``bind`` other than ``Settings.host``. The node listens there for clients,
+    # but not for peers. As in Redis, a leading dash means that the address may be unavailable.
     more_hosts: tuple[str, ...] = ()
     socket_group: str = ""
     disabled_commands: tuple[str, ...] = ()
     # The values of directives that have no effect. They are kept so that CONFIG GET returns them.
     ignored: Mapping[str, str] = field(default_factory=dict, hash=False)
     unneeded: tuple[str, ...] = ()  # the names of the directives that have no effect
-    warnings: tuple[str, ...] = ()  # any ``Mistake`` among them fails --check-config
+    # Warnings to log at startup. If one is of type ``Mistake``, --check-config fails.
+    warnings: tuple[str, ...] = ()
 
 
 def _check_clients(settings: Settings, count: int) -> None:
@@ -209,7 +218,7 @@ class Settings:
         "Name of the master for clients that use Redis Sentinel. The same on every node.",
         "mymaster",
     )
-    # With ``in_memory``, this is a directory under MEMORY_DIR.
+    # With --in-memory, the data directory is placed under MEMORY_DIR.
     data_dir: Path = flag(
         "data-dir",
         types.DIRECTORY,
@@ -241,7 +250,7 @@ class Settings:
         "--primary, with the same number on every node. It has no effect once there is a cluster.",
         unset=0,
     )
-    # This node's own address is removed from the list.
+    # After parsing, this has only the other nodes: this node's own address is removed.
     join: tuple[Address, ...] = flag(
         "join",
         types.ADDRESSES,
@@ -426,7 +435,7 @@ class Settings:
         check=_check_clients,
         group="Limits (64MiB, 64mb and 67108864 are the same size)",
     )
-    # The number that this node asks for. The cluster may have more: see ``Proposer.add_databases``.
+    # This is only a minimum. The cluster has more databases if another node has asked for more.
     databases: int = flag(
         "databases",
         types.COUNT,
@@ -503,8 +512,8 @@ class Settings:
         "Kill that command and its children after this time. It is then retried.",
         "1h",
     )
-    # 0 means that the log is not kept. None means that it is kept as long as the backups, if space
-    # allows.
+    # With 0, no log is kept for point-in-time recovery. With None, it is kept back to the oldest
+    # backup, if disk space allows.
     backup_log_s: float | None = flag(
         "backup-log",
         types.TIME_OR_NO,
@@ -550,7 +559,8 @@ class Settings:
 
     # Clients without subscriptions are disconnected after this idle time. 0 means never.
     idle_s_max: int = directive("timeout", _SECONDS, "0", Scope.CLUSTER)
-    # The idle time before TCP keepalive probes. With 0, a dead host is dropped after SILENCE_S_MAX.
+    # The idle time before TCP keepalive probes begin. Even with 0, which means "off" in Redis, a
+    # dead client is disconnected after SILENCE_S_MAX.
     keepalive_s: int = directive("tcp-keepalive", _SECONDS, str(KEEPALIVE_S), Scope.CLUSTER)
     buffer_limits: BufferLimits = directive(
         "client-output-buffer-limit",
@@ -588,8 +598,8 @@ class Settings:
         Scope.CLUSTER,
         apply="_apply_tracking_limit",
     )
-    # Clients never get BUSY during a script here, but a higher value extends the scripts' time
-    # limit. 0 removes that limit.
+    # In Redis, other clients get BUSY errors once a script has run this long. Here they never do.
+    # Instead, a value above the scripts' default time limit raises that limit, and 0 removes it.
     busy_ms: int = directive(
         "busy-reply-threshold", types.integer(), "5000", Scope.CLUSTER, apply="_apply_script_limit"
     )
@@ -614,15 +624,17 @@ class Settings:
 
     # ---- Derived from the rows ----
 
-    may_be_renamed: bool  # ``node_id`` is derived from an address, which can change
-    join_is_given: bool  # False: ``join`` has the default addresses
+    # Whether ``node_id`` is derived from this machine's address, and so changes if the address
+    # does.
+    may_be_renamed: bool
+    join_is_given: bool  # False if there is no --join, and ``join`` has the default addresses
     # For each setting that was given, by name, where it came from: a flag such as --max-memory, a
     # variable such as KV_MAX_MEMORY, or a line of the file.
     origins: Mapping[str, str] = field(default_factory=dict, compare=False)
     # The settings from flags and environment variables, all written as flags. Values that may
     # contain a secret are left out.
     flags: tuple[str, ...] = field(default=(), compare=False)
-    follows_in_join: bool = False  # --join lists this node, but not in first place
+    follows_in_join: bool = False  # whether --join includes this node, but names another first
     redis: RedisOptions = RedisOptions()
 
     def with_warnings(self, *warnings: str) -> Settings:
@@ -649,7 +661,7 @@ class Settings:
 
     @property
     def has_first_users(self) -> bool:
-        """Whether --acl-file or a redis.conf has users."""
+        """Whether --acl-file or a redis.conf defines users for a new cluster to start with."""
         return self.acl_file is not None or bool(self.redis.users)
 
     @property

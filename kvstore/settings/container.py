@@ -83,7 +83,9 @@ def exec_other_program(argv: Sequence[str]) -> None:
         signal.signal(number, signal.SIG_DFL)
     with suppress(OSError, ValueError):
         os.execvp(program, [*command])
-    name, space, _ = program.partition(" ")  # the rest may hold a password
+    # Show only the first word in the error. If a whole command line was passed as one argument, the
+    # rest may contain a password.
+    name, space, _ = program.partition(" ")
     hint = ": give each word as an argument of its own" if space else ""
     sys.stderr.write(f"{SERVER}: this image can't run {name + ' ...' * bool(space)!r}{hint}\n")
     raise SystemExit(EXIT_NOT_FOUND)

@@ -19,7 +19,8 @@ from kvstore.settings.address import Address, parse_host
 
 DEFAULT_PORT: Final = 6379
 ENDPOINTS_VARIABLE: Final = "KV_ENDPOINTS"
-TLS_VARIABLES: Final = ("KV_TLS_CA", "KV_TLS_CERT", "KV_TLS_KEY")  # only the first turns TLS on
+# The variables for a client's TLS files. Setting KV_TLS_CA turns TLS on; the other two do not.
+TLS_VARIABLES: Final = ("KV_TLS_CA", "KV_TLS_CERT", "KV_TLS_KEY")
 # Matches an endpoint without a host, such as "redis://$HOST/0" if that variable is unset.
 _EMPTY: Final = re.compile(r"(rediss?://)?\s*/?(/0)?")
 
@@ -45,7 +46,8 @@ def read_endpoints(given: str | Iterable[str], *, is_lenient: bool = False) -> l
     ``is_lenient`` is for kv-proxy and ``kvstore.redis``, which read each endpoint as redis-py reads
     a URL: the host is percent-decoded and not checked. It also skips empty endpoints.
     """
-    # Refuse a URL with a comma in its password. Otherwise the pieces would be taken for host names.
+    # Refuse a URL with a comma in its password. Splitting at the comma would turn parts of the
+    # password into host names.
     if isinstance(given, str) and re.search(r"://[^@]*,(?![^@]*://)[^@]*@", given):
         raise ValueError("expected a comma in a password as %2C")
     texts = given.split(",") if isinstance(given, str) else [*given]

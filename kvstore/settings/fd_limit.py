@@ -10,12 +10,12 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-# Open files that are kept for the log, the state, the peers (128 connections at most), --http-port
-# (64) and the reserved connections (16).
+# The file descriptors that are set aside, and not counted for --max-clients. They are for the Raft
+# log, the state file, up to 128 peer connections, 64 HTTP connections, and 16 connections that let
+# an operator in when the node is full.
 FILES_RESERVED: Final = 256
-# Connections may never use the last EMERGENCY_FILES descriptors, even if the log has used more than
-# expected or the limit was lowered. Under a small limit, EMERGENCY_FILES_SHARE of it is kept
-# instead.
+# As a second safeguard, no connection may use one of the last EMERGENCY_FILES descriptors below the
+# limit. If the limit is very low, only the fraction EMERGENCY_FILES_SHARE of it is kept free.
 EMERGENCY_FILES: Final = 64
 EMERGENCY_FILES_SHARE: Final = 1 / 4
 # Some versions of macOS refuse a higher limit than this. Their default is 256.
@@ -29,7 +29,8 @@ def fit_clients_to_fd_limit(count: int) -> int:
     for most in (wanted, min(wanted, OPEN_MAX)):
         soft = most if hard == resource.RLIM_INFINITY else min(most, hard)
         if open_files_limit() < soft:
-            with suppress(ValueError, OSError):  # Linux also caps this at fs.nr_open
+            # This can fail even below the hard limit, for example above Linux's fs.nr_open.
+            with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     return min(count, max(1, open_files_limit() - FILES_RESERVED))
 

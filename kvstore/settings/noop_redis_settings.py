@@ -1,8 +1,8 @@
 """Redis settings that have no effect here.
 
-Applications read, compare and set these at startup. So each has the value that is closest to what
-this store does. A setting can be changed and read back, unless another value would promise behavior
-that this store does not have.
+They exist because applications read and set them at startup. Each defaults to the value that best
+describes what this store does. Most can be set and read back. Those where another value would
+promise a feature that this store lacks, such as ``cluster-enabled``, are read-only.
 """
 
 from __future__ import annotations
@@ -120,7 +120,8 @@ zset-max-listpack-value=64 replica-full-sync-buffer-limit=0
 
 IMMUTABLE: Final = "can't set immutable config"
 
-# Grouped by the reason why they can't be changed. The first group is immutable in Redis too.
+# The read-only settings with their values, keyed by the error message that CONFIG SET gives. The
+# first group is immutable in Redis too.
 _FIXED: Final = {
     IMMUTABLE: """
 aclfile= always-show-logo=no aof_rewrite_cpulist= aof-rewrite-cpulist= appenddirname=appendonlydir
@@ -153,20 +154,19 @@ def _parse_name_value_pairs(text: str) -> Iterable[tuple[str, str]]:
         yield name, value
 
 
-# name: (parser, default value)
+# Maps the name of each setting that CONFIG SET accepts to (parser, default value).
 SETTABLE: Final = {
     name: (form, value) for form, text in _SETTABLE for name, value in _parse_name_value_pairs(text)
 }
-# name: (value, why it can't be changed)
+# Maps the name of each read-only setting to (value, the reason why it can't be changed).
 FIXED: Final = {
     name: (value, why)
     for why, text in _FIXED.items()
     for name, value in _parse_name_value_pairs(text)
 }
 
-# Directives that CONFIG does not list, and that have no effect visible outside the process. They
-# are tuning options of Valkey and of other Redis releases, or concern only replicas or Redis
-# Cluster.
+# More directives that a redis.conf may contain, and that are silently ignored. They tune the
+# internals of Valkey or other Redis releases, or concern only replicas or Redis Cluster.
 UNLISTED: Final = """
 appendfsync replica-read-only replica-serve-stale-data tls-cluster tls-replication
 hide-user-data-from-log list-max-ziplist-entries list-max-ziplist-value aof-load-corrupt-tail-max-size
@@ -185,9 +185,9 @@ commandlog-request-larger-than commandlog-large-request-max-len commandlog-reply
 commandlog-large-reply-max-len
 """
 
-# Directives that this server can't honor. Each has a pattern for its harmless values, and a text
-# that says what happens instead for any other value. Such a value gets a warning instead of an
-# error, because configurations that start under 0.9.0 must keep working.
+# The directives that this server can't honor. Each maps to (pattern, explanation). A value that
+# matches the pattern is harmless, and is ignored. Any other value gets a warning with the
+# explanation. It is not an error, because version 0.9.0 starts with such a configuration.
 NOT_HONORED: Final = {
     name: (harmless, instead)
     for names, harmless, instead in (
@@ -252,7 +252,8 @@ NOT_HONORED: Final = {
     for name in names.split()
 }
 
-# Redis has a legacy alias ("slave", "ziplist") for each of these.
+# The settings that also have an older name in Redis, with "slave" for "replica" or "ziplist" for
+# "listpack".
 _HAVE_OLDER_NAMES: Final = """
 cluster-replica-no-failover cluster-replica-validity-factor hash-max-listpack-entries
 hash-max-listpack-value list-max-listpack-size min-replicas-max-lag min-replicas-to-write

@@ -123,8 +123,9 @@ def parse_settings(
     if path is not None:
         is_redis = is_redis or (path.suffix != ".toml" and is_redis_conf(path))
     elif image and "host" not in flags and not {"advertise-host", *_OF_A_CLUSTER} & {*given}:
-        # Run as a single Redis. Otherwise the image's default --host, which is every interface,
-        # would leave this node without an address to advertise.
+        # The container got no address and no cluster flags, so run as a standalone Redis would. As
+        # a cluster node it would fail: the image listens on every interface, which leaves no
+        # address to advertise.
         is_redis = True
     if image and is_redis and path is not None and os.path.isdir(path):
         # Docker creates a directory if a mounted file is missing. Redis reads that as an empty
@@ -150,9 +151,11 @@ def _in_container(
     flags: Mapping[str, RawValue],
     environ: Mapping[str, str],
 ) -> Settings:
-    """Build the settings inside the container image, including other Redis images' variables.
+    """Build the settings when running in the container image.
 
-    ``directives`` is None if the node was started with our own flags rather than like a Redis.
+    This also honors the environment variables of other Redis images, such as Bitnami's.
+    ``directives`` is None if the node was started with KV Store's own flags rather than like
+    ``redis-server``.
     """
     variables, more = _from_environment(environ), container.variable_directives(environ)
     directory = Path(image["data-dir"].text if "data-dir" in image else "")
@@ -187,9 +190,10 @@ def _checked(given: Mapping[str, RawValue]) -> Settings:
 def flags_of_command(
     argv: Sequence[str], environ: Mapping[str, str], directory: Path = Path()
 ) -> tuple[str, ...]:
-    """Return what ``Settings.flags`` would be for a server started this way in ``directory``.
+    """Return the flags that are equivalent to this command line plus these environment variables.
 
-    This reads no settings file. Raises ConfigError.
+    The result has the form of ``Settings.flags``. Relative paths are resolved against
+    ``directory``. No settings file is read. Raises ConfigError.
     """
     return _as_flags(_from_environment(environ) | _from_command_line(argv), directory)
 
@@ -200,7 +204,9 @@ def _as_flags(given: Mapping[str, RawValue], directory: Path) -> tuple[str, ...]
         _setting_to_cli_flag(row, "" if row.type is COMMAND else raw.text, directory)
         for row in SETTINGS
         if (raw := given.get(row.name)) and raw.text and raw.origin in (row.flag, row.variable)
-        if row.metavar or _value(row, raw)  # a variable may turn a switch off
+        # Omit a switch that is set to false, as in KV_PRIMARY=false, because a bare flag means
+        # true.
+        if row.metavar or _value(row, raw)
     )
 
 
@@ -218,10 +224,10 @@ def flags_set_by_file(path: Path) -> set[str]:
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
-    """Merge the flags ``given`` into a server's ``held`` flags, and return one string per flag.
+    """Merge two lists of server flags, with ``given`` overriding ``held``.
 
-    A given flag replaces the held one of the same name, and ``--name=`` removes it. Paths are made
-    absolute, so that they work from any directory. Raises ConfigError.
+    Return one string for each flag. An empty ``--name=`` in ``given`` removes that flag. Paths are
+    made absolute, so that they work from any directory. Raises ConfigError.
     """
     removals = {f"{setting.flag}=": setting.name for setting in SETTINGS}
     flags = _from_command_line(held)
@@ -244,8 +250,9 @@ def _setting_to_cli_flag(setting: Setting, text: str, directory: Path = Path()) 
 
 # ---- Redis' command line and file ----------------------------------------------------------------
 
-CHECK_FLAG: Final = "--check-config"  # ``main`` removes it before the settings are parsed
-# The origin that is reported for the implied settings of a single node.
+# The server's ``main`` handles this flag, and removes it before the settings are parsed.
+CHECK_FLAG: Final = "--check-config"
+# The origin that messages name for the settings that ``_as_single_node`` adds.
 SINGLE_NODE: Final = "redis.conf"
 _OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
 _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
@@ -254,8 +261,8 @@ _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
 def _is_redis_command(argv: Sequence[str], *, is_image: bool) -> bool:
     """Return whether the arguments are in the style of ``redis-server``.
 
-    Outside the container image, that takes a Redis configuration file (or ``-``) as the first
-    argument. Inside it, a Redis directive given as a flag is enough.
+    They are if the first argument is a Redis configuration file, or ``-`` for standard input. In
+    the container image, a Redis flag such as ``--requirepass`` is enough too.
     """
     if argv and argv[0] == "-":
         return True
@@ -304,7 +311,8 @@ def _from_redis(
     if is_single_node := not _OF_A_CLUSTER & {*given}:
         given = _as_single_node(given)
     if "tls-cert" not in given and "tls-auth-clients" in translation.settings:
-        del given["tls-auth-clients"]  # Redis accepts it without TLS
+        # Redis ignores this directive when TLS is off, whereas our flag would be an error.
+        del given["tls-auth-clients"]
         translation.unneeded.append("tls-auth-clients")
     settings = _checked(given)
     if not translation.has_port and "port" not in given:
@@ -329,8 +337,9 @@ def _from_redis(
 
 
 def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
-    """Add the settings that make a node, started like a Redis, form a cluster by itself."""
-    # Give it an empty --join. By default it would look for a cluster on the neighboring ports.
+    """Add the settings that make a node bootstrap a one-node cluster, like a standalone Redis."""
+    # Set an empty --join (written ","). Otherwise the node would look for a cluster on the ports
+    # 6379 to 6381.
     given = {"primary": RawValue("true", SINGLE_NODE), **given, "join": RawValue(",", SINGLE_NODE)}
     if given["host"].text in ("*", *EVERY_INTERFACE):
         given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
@@ -343,9 +352,10 @@ def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
 
 
 def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:
-    """Adapt the settings to ``port 0``, with which clients use only the Unix socket.
+    """Adapt the settings to ``port 0``, which means that clients use only the Unix socket.
 
-    A single node does not need its peer port, so that becomes any free port, normally on loopback.
+    Only a single node may do that. It has no peers, so its peer port becomes any free port, on
+    loopback unless --http-port is set.
     """
     if not is_single_node:
         raise ConfigError("port 0: the nodes of a cluster find each other by that port. Name one")
@@ -358,8 +368,8 @@ def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:
 def _address_of_hostname() -> str:
     """Return the address that a single node advertises to Sentinel and Cluster clients.
 
-    It is the address of the host's name, if that is local, as in a container. Otherwise it is
-    loopback.
+    That is the IP address that the hostname resolves to, provided that it belongs to this machine,
+    as it does in a container. Otherwise it is 127.0.0.1.
     """
     with suppress(OSError, UnicodeError):
         if is_local_address(address := socket.gethostbyname(socket.gethostname())):
@@ -423,9 +433,9 @@ def _from_command_line(argv: Sequence[str]) -> dict[str, RawValue]:
     }
 
 
-# Kubernetes and Docker links tell each container where the services are, in variables that can
-# clash with ours. A service called ``kv`` sets KV_PORT, and one called ``kv-peer`` sets
-# KV_PEER_PORT.
+# Matches values such as "tcp://10.0.0.1:6379", which Kubernetes and Docker links put into the
+# environment for each service. For a service called ``kv`` the variable is KV_PORT, which must not
+# be mistaken for our setting.
 _SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://\S+")
 
 
@@ -437,7 +447,7 @@ def kubernetes_service_variables(environ: Mapping[str, str]) -> list[str]:
 
 def _from_environment(environ: Mapping[str, str]) -> dict[str, RawValue]:
     links = kubernetes_service_variables(environ)
-    # An empty variable does not count: container tools pass on variables that nobody has set.
+    # Treat an empty variable as unset, because container tools often pass unset variables as empty.
     return {
         setting.name: RawValue(text, setting.variable)
         for setting in SETTINGS
@@ -511,7 +521,8 @@ def _toml_text(setting: Setting, value: object, origin: str) -> str:
     except ValueError as error:
         raise ConfigError(f"{origin}: the number is too large") from error
     types = setting.type.toml_types
-    fits = type(value) in types  # not isinstance: True is an int to Python
+    # Compare the exact type, because ``isinstance`` would accept True as an integer.
+    fits = type(value) in types
     if fits and isinstance(value, list):
         fits = all(isinstance(item, str) for item in value)
     if not fits:
@@ -540,12 +551,13 @@ def _value(setting: Setting, raw: RawValue) -> Any:
 
 
 def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
-    """Parse each row's text, and fill in the defaults that depend on other settings."""
+    """Parse the text of every setting, and fill in the defaults that depend on other settings."""
     values = SimpleNamespace(**{row.field: _value(row, raw[row.name]) for row in ROWS})
     values.peer_port = values.peer_port or values.port + PEER_PORT_OFFSET
     values.advertise_port = values.advertise_port or values.port
     values.advertise_peer_port = values.advertise_peer_port or values.peer_port
-    # Wait longer under async replication, where a needless failover loses writes.
+    # By default, wait longer before replacing a silent primary if replication is async, because a
+    # needless failover can then lose acknowledged writes.
     if values.silence_timeout_min_s is None:
         values.silence_timeout_min_s = 1.0 if values.replication == "async" else 0.3
     values.join_is_given = values.join is not None
@@ -558,9 +570,12 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.join = tuple(address for address in join if address != here)
     home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
     values.may_be_renamed = finds_address and values.node_id is None
-    if values.may_be_renamed:  # the name can change, so the directory is named by the port
+    # This learner's name changes with its IP address. Name its directory after the port instead, so
+    # that it still finds its data.
+    if values.may_be_renamed:
         values.data_dir = values.data_dir or home / f"learner-{values.port}"
-    # Such nodes may all have the same command line, so name each after its address.
+    # Nodes with --bootstrap-expect, and learners that find their own address, may all be started
+    # with the same command line. Naming each after its address keeps the names unique.
     is_named_by_address = values.bootstrap_expect or finds_address
     usual_name = "witness" if values.witness else "node1"
     values.node_id = values.node_id or (
@@ -571,7 +586,8 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
         values.log_bytes_max = (
             WITNESS_LOG_BYTES if values.witness and not values.in_memory else LOG_BYTES
         )
-    # A witness may be given the same settings as the other nodes, but it has no data to back up.
+    # A witness has no data to back up. Ignore its backup settings instead of refusing them, so that
+    # all nodes can share one configuration.
     if values.witness:
         values.backup_every_s = values.backup_log_s = 0.0
         values.backup_command = ()
@@ -582,12 +598,14 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
 
 
 def _choose_hosts(values: SimpleNamespace) -> bool:
-    """Set ``host`` and ``advertise_host``. Returns whether this is a learner that found its own.
+    """Fill in the defaults of ``host`` and ``advertise_host``.
 
-    A learner without --host must be reachable both at 127.0.0.1, for local applications, and from
-    the other nodes. So it listens on every interface. That includes its client port, where the
-    tools query a node's status. This exposes nothing, because remote clients need the password, and
-    are refused if none is set.
+    Return True if this is a learner without --host that has found its own address, from the route
+    to the nodes in --join.
+
+    Such a learner listens on every interface, because both local applications and the other nodes
+    must reach it. That is safe even for the client port: remote clients need the password, and are
+    refused if none is set.
     """
     own = ""
     if values.learner and values.host is None and values.advertise_host is None:
@@ -600,7 +618,7 @@ def _choose_hosts(values: SimpleNamespace) -> bool:
 
 
 def _wildcard_bind_host(host: str) -> str:
-    """Return the wildcard address to bind, so that both ``host`` and 127.0.0.1 are served."""
+    """Return the "all interfaces" address of the same IP version as ``host``."""
     return "::" if ":" in host else "0.0.0.0"
 
 
@@ -637,5 +655,5 @@ def _own_host(addresses: Iterable[Address], port: int) -> str:
 
 
 def node_name_from_address(address: Address) -> str:
-    """The name of a node that is named after its address."""
+    """Derive a node's name from its address, such as ``10.0.0.1-6379``."""
     return f"{address.host.replace(':', '-').strip('-')[:58]}-{address.port}"

@@ -26,9 +26,12 @@ from raft.util.text_file import strip_bom
 
 CONF_FILE_BYTES_MAX: Final = 16 * 1024**2
 INCLUDE_DEPTH_MAX: Final = 16
-_SNIFFED_BYTES: Final = 256 * 1024  # Redis' own file has 100 KB of comments
+# How much of a file to read to see whether it is a redis.conf. Redis' sample file has 100 KB of
+# comments.
+_SNIFFED_BYTES: Final = 256 * 1024
 _DIRECTIVE: Final = re.compile(r"([A-Za-z][\w-]*)\s+[^\s=]")
-# After these flags, the next argument may be another flag.
+# The flags that need no value. After any other flag, the next argument is taken as its value, even
+# if it begins with "--".
 _WITHOUT_VALUE: Final = {
     *("--save", "--sentinel", "--help", "--version"),
     *(setting.flag for setting in SETTINGS if not setting.metavar),
@@ -118,8 +121,8 @@ def _parse_line(line: bytes, origin: str) -> Directive:
 def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
     """Parse flags such as ``--save 60 1`` into directives. Raises ConfigError.
 
-    As in Redis, a flag's first value may begin with dashes, and one argument may hold both a flag
-    and its values. ``source`` is a prefix for error messages.
+    As in Redis, a flag's first value may begin with dashes, and ``"--save 60 1"`` also works as a
+    single argument. ``source`` is a prefix for error messages.
     """
     groups: list[list[str]] = []
     needs_value = False
@@ -144,10 +147,10 @@ def read_arguments(args: Sequence[str], source: str = "") -> list[Directive]:
 
 
 def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]:
-    """Expand each ``include``, and make each ``dir`` absolute. Raises ConfigError.
+    """Replace each ``include`` with the file's directives, and make each ``dir`` absolute.
 
-    As in Redis, relative paths start at ``directory``, and each ``dir`` changes that for the lines
-    after it.
+    Relative paths start at ``directory``. As in Redis, a ``dir`` line changes the base directory
+    for all later lines. Raises ConfigError.
     """
     found, first = [], directory
 
@@ -162,8 +165,8 @@ def resolve(directives: Sequence[Directive], directory: Path) -> list[Directive]
             (path,) = each.values
             if each.name == "dir":
                 directory /= path
-                # Require the directory to exist. Otherwise a typo would start the node without its
-                # data.
+                # Refuse a directory that does not exist. If it were created, a typo in ``dir``
+                # would silently start the node with no data.
                 if directory != first and not os.path.isdir(directory):
                     raise each.error(
                         f"there is no directory {directory}: create it, or correct this"

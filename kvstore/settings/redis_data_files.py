@@ -1,16 +1,16 @@
 """Locates Redis' data files, and the node's own data, for a node that is configured like a Redis.
 
-Several Redis servers may share a ``dir`` if their ``dbfilename`` differs. So each ``dbfilename``
-gets its own *store*, which is a node's data directory:
+Several Redis servers may share a ``dir`` if their ``dbfilename`` differs, but nodes can't share a
+data directory. So each ``dbfilename`` gets a data directory of its own, called a *store* here:
 
-    DIR/                      the store for dump.rdb, or whichever store was there first
-    DIR/kv-stores/NAME.d/     the store for any other name. If it exists, it is always used
+    DIR/                      for dump.rdb, or for the name that was using DIR first
+    DIR/kv-stores/NAME.d/     for any other name. If this directory exists, it is always used
 
-A file called ``dbfilename`` in each store records the name that the store belongs to. Stores of
-0.9.0 and earlier lack that file, and belong to the first configuration that starts on them.
+Each store has a file called ``dbfilename``, which contains the name that owns the store. Stores of
+version 0.9.0 and earlier lack that file, and are claimed by the first node that starts on them.
 
-To give a store to another name, stop its node, delete the store's file ``dbfilename``, and start
-the node with the new name. A store in ``kv-stores`` also needs its directory renamed.
+To change a node's ``dbfilename`` and keep its data, stop the node, delete that file, and start the
+node with the new name. If the store is in ``kv-stores``, rename its directory too.
 """
 
 from __future__ import annotations
@@ -33,15 +33,18 @@ class RedisDataFiles:
     """The directives about Redis' data files, under Redis' names."""
 
     dir: Path  # the directory in which Redis would look for its files
-    save_dir: Path  # where SAVE writes: ``dir``, unless several nodes may share it
-    # The data directory as configured. The node's data is either there or in ``separate_store``.
+    # Where SAVE writes. Normally that is ``dir``. If no ``dir`` is set and other nodes may have the
+    # same working directory, it is the node's data directory.
+    save_dir: Path
+    # The configured data directory. If it belongs to another ``dbfilename``, this node's data is in
+    # the subdirectory ``separate_store`` instead.
     data_dir: Path
     dbfilename: str = DUMP_NAME
     appendonly: bool = False
     appenddirname: str = "appendonlydir"
     appendfilename: str = "appendonly.aof"
     aof_load_truncated: bool = True
-    has_save_directive: bool = False  # true even for ``save ""``
+    has_save_directive: bool = False  # whether any ``save`` line was given, even ``save ""``
 
     @property
     def saved_dump(self) -> Path:
@@ -52,15 +55,19 @@ class RedisDataFiles:
         return self.data_dir / _STORES / f"{self.dbfilename}.d"
 
     def stores_of_other_names(self) -> list[Path]:
-        """Return the data directories under ``data_dir`` that belong to another ``dbfilename``."""
+        """Return the data directories under ``data_dir`` that other nodes own.
+
+        Those are nodes that share this ``dir``, but have a different ``dbfilename``.
+        """
         stores = self.data_dir, *sorted((self.data_dir / _STORES).glob("*.d"))
         return [each for each in stores if _owner(each) not in (None, self.dbfilename)]
 
     def choose_store(self, *, may_be_shared: bool) -> Path:
-        """Return the node's data directory: ``data_dir``, or a separate one for ``dbfilename``.
+        """Return the directory for this node's data: ``data_dir`` or its ``separate_store``.
 
-        The separate one is used if it exists, or if ``may_be_shared`` is set and ``data_dir``
-        belongs to another ``dbfilename``.
+        Like Redis servers, nodes with different ``dbfilename`` may share a ``dir``. If
+        ``may_be_shared`` allows that and another name already owns ``data_dir``, the node uses the
+        subdirectory. Once that subdirectory exists, it is always used.
         """
         if os.path.isdir(self.separate_store):
             return self.separate_store
@@ -71,9 +78,10 @@ class RedisDataFiles:
 
 
 def saves_in_data_dir(store: Path) -> bool:
-    """Return whether SAVE writes into this data directory even if no ``dir`` is set.
+    """Return whether SAVE writes into this data directory when no ``dir`` is set.
 
-    That holds for directories created by 0.9.0 or earlier.
+    Normally it writes into the working directory then, as Redis does. But a data directory that was
+    created by version 0.9.0 or earlier, or without a Redis configuration, keeps its dump.
     """
     is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
     return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)

@@ -43,8 +43,8 @@ from kvstore.settings.redis_values import YES_OR_NO, enum_parser, parse_bytes, p
 
 ERRORS_SHOWN_MAX: Final = 10
 _LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
-# All other directives take exactly one value. Checking that catches two lines that were joined by
-# mistake.
+# The directives that may have several values. All others must have exactly one, which catches two
+# lines that were joined by mistake.
 _WITH_MANY_VALUES: Final = {
     *("bind", "user", "save", "client-output-buffer-limit", "oom-score-adj-values"),
     *("latency-tracking-info-percentiles", "shutdown-on-sigint", "shutdown-on-sigterm"),
@@ -59,7 +59,7 @@ class Translation:
 
     last: Mapping[str, Directive]  # the last directive of each name
     directory: Path  # the base for relative paths
-    settings: dict[str, RawValue] = field(default_factory=dict)  # by our setting names
+    settings: dict[str, RawValue] = field(default_factory=dict)  # keyed by KV Store's flag names
     password: str = field(default="", repr=False)
     is_protected: bool = True
     users: list[tuple[str, tuple[str, ...]]] = field(default_factory=list, repr=False)
@@ -69,7 +69,8 @@ class Translation:
     ignored: dict[str, str] = field(default_factory=dict)
     unneeded: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    data_files: dict[str, Any] = field(default_factory=dict)  # fields of ``RedisDataFiles``
+    # Keyword arguments for ``RedisDataFiles``, such as ``dbfilename``.
+    data_files: dict[str, Any] = field(default_factory=dict)
 
     def value(self, name: str, default: str) -> str:
         return " ".join(self.last[name].values) if name in self.last else default
@@ -81,7 +82,7 @@ class Translation:
         self.warnings.append(str(directive.error(f"this is not honored: {instead}")))
 
     def options(self, files: RedisDataFiles) -> RedisOptions:
-        """Return the translated options that are not fields of ``Settings``."""
+        """Return the results that have no flag of their own, such as the password and the users."""
         return RedisOptions(
             password=self.password,
             is_protected=self.is_protected,
@@ -101,7 +102,10 @@ Handler = Callable[[Translation, Directive], None]
 
 
 def translate(directives: Sequence[Directive], directory: Path) -> Translation:
-    """Translate directives whose includes are resolved. Raises ConfigError."""
+    """Translate Redis directives into this server's settings. Raises ConfigError.
+
+    Any ``include`` must already have been expanded, by ``redis_conf.resolve``.
+    """
     if errors := [*filter(None, map(_form_error, directives))]:
         raise ConfigError("\n".join(errors[:ERRORS_SHOWN_MAX]))
     last = {each.name: each for each in directives}
@@ -120,16 +124,22 @@ def is_directive(name: str) -> bool:
 
 
 def is_redis_conf(path: Path) -> bool:
-    """Whether a file begins with Redis' directives, other than those of an ACL file."""
+    """Whether the file looks like a redis.conf, because it begins with a known directive.
+
+    ``user`` lines are skipped, so that an ACL file is not taken for one.
+    """
     return is_directive(next((name for name in leading_directives(path) if name != "user"), ""))
 
 
 def _form_error(directive: Directive) -> str:
-    """Return an error text if the directive is unknown or has the wrong number of values; else ""."""
+    """Return an error message if the directive is unknown or has the wrong number of values.
+
+    Return "" if it is well-formed.
+    """
     name, values = directive.name, directive.values
     if name not in _HANDLERS:
-        # Don't show a word that stands alone or has unusual characters, because it may be a
-        # password.
+        # Quote the unknown name only if it looks like a directive. A single word on a line, or one
+        # with unusual characters, may be a password.
         shown = f" {name!r}" if values and re.fullmatch(r"[a-z_-]+", name) else ""
         first = re.split(r"[=:\s]", name)[0]
         near = difflib.get_close_matches(first, (*_HANDLERS, "include"), n=1, cutoff=0.8)
@@ -180,10 +190,10 @@ def _not_honored(result: Translation, directive: Directive) -> None:
 
 
 def _or_warning(handler: Handler) -> Handler:
-    """Wrap a handler so that a wrong value gives a warning instead of an error.
+    """Wrap a handler so that an invalid value gives a warning instead of an error.
 
-    This is for directives that 0.9.0 accepts with any value, so that old configurations still
-    start.
+    Version 0.9.0 accepts any value for these directives, and an upgrade must not keep a node from
+    starting.
     """
 
     def handle(result: Translation, directive: Directive) -> None:
@@ -196,7 +206,10 @@ def _or_warning(handler: Handler) -> Handler:
 
 
 def _refused(why: str, unless: str | None = None) -> Handler:
-    """Refuse a directive, except with a value that matches ``unless``."""
+    """Return a handler that rejects its directive with the message ``why``.
+
+    If the value matches the regular expression ``unless``, the directive is ignored instead.
+    """
 
     def handle(result: Translation, directive: Directive) -> None:
         if unless is None or not re.fullmatch(unless, " ".join(directive.values), re.IGNORECASE):
@@ -216,9 +229,10 @@ def _only_with(other: str, handler: Handler) -> Handler:
 
 
 def _bind(result: Translation, directive: Directive) -> None:
-    """Handle ``bind``: choose one address as the node's own, and serve only clients on the others.
+    """Handle ``bind``, which may list several addresses.
 
-    An address with a leading dash is optional.
+    One becomes the node's ``host``, where it listens for peers and clients. On the others it
+    listens only for clients. As in Redis, a leading dash marks an address that may be unavailable.
     """
     words = " ".join(directive.values).split()
     hosts = [word.removeprefix("-") for word in words]
@@ -229,11 +243,12 @@ def _bind(result: Translation, directive: Directive) -> None:
         host, hosts = "*", []
     elif {"*", "0.0.0.0"} & {*hosts}:
         host, hosts = "0.0.0.0", [each for each in hosts if ":" in each]
-    else:  # prefer an address that other nodes can reach
+    else:  # prefer a non-loopback address, which other nodes can reach, and then IPv4
         host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
-    # Make loopback addresses, and all addresses beside 0.0.0.0, optional. The machine may lack
-    # them, and such a configuration starts under 0.9.0.
+    # Mark an extra address as optional, with a dash, if it is loopback or is listed together with
+    # 0.0.0.0. The machine may not have it (::1, for example). Version 0.9.0 starts anyway in that
+    # case, so this version must too.
     result.more_hosts = tuple(
         each
         if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)
@@ -298,10 +313,10 @@ def _save(result: Translation, directive: Directive) -> None:
 
 
 def _daemonize(result: Translation, directive: Directive) -> None:
-    """Handle ``daemonize``, which detaches only if it is given as a flag.
+    """Handle ``daemonize yes``. It is honored on the command line, but not in a file.
 
-    Version 0.9.0 ignores it in a file, so containers and services with such files rely on staying
-    in the foreground.
+    Version 0.9.0 ignores it in a file. Existing containers and services may rely on that, and would
+    break if the node suddenly went into the background.
     """
     if YES_OR_NO(_bytes(directive)) == "no":
         return
@@ -315,7 +330,7 @@ def _daemonize(result: Translation, directive: Directive) -> None:
 
 
 def _log_format(result: Translation, directive: Directive) -> None:
-    """Handle Valkey's ``log-format``, which has the same name as our flag but one more value."""
+    """Handle Valkey's ``log-format``. It is like --log-format, but "legacy" also means "text"."""
     name = enum_parser("text", "json", "legacy")(_bytes(directive))
     result.set("log-format", name.replace("legacy", "text"), directive)
 
@@ -329,7 +344,7 @@ def _rename_command(result: Translation, directive: Directive) -> None:
 
 
 def _read_by_others(result: Translation, directive: Directive) -> None:
-    """Do nothing, because ``Translation.options`` reads this directive itself."""
+    """Accept the directive without doing anything. ``Translation.options`` reads it later."""
 
 
 def _password(result: Translation, directive: Directive) -> None:
@@ -373,7 +388,7 @@ class Row(NamedTuple):
 
     meaning: str
     shown: Mapping[str, Handler]  # the directives that the manual lists
-    others: Mapping[str, Handler] = {}  # further directives, which it does not list
+    others: Mapping[str, Handler] = {}  # the directives that the manual does not list
 
 
 def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:

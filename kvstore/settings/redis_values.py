@@ -17,7 +17,7 @@ INT32_MAX: Final = 2**31 - 1
 
 
 def parse_number(text: bytes, low: int, high: int = INT64_MAX) -> int:
-    """Parse an integer in this range. Raises ValueError with Redis' error text."""
+    """Parse an integer from ``low`` to ``high``. Raises ValueError with Redis' error text."""
     try:
         value = parse_int(text)
     except BadRequestError:

@@ -13,9 +13,12 @@ from kvstore.settings.value_types import ValueType
 class Scope(Enum):
     """Where CONFIG SET changes a setting."""
 
-    START = auto()  # CONFIG SET can't change it; only a restart does
-    NODE = auto()  # on one node, until it stops; for settings that concern one machine
-    CLUSTER = auto()  # on all nodes, permanently, overriding their startup values
+    START = auto()  # CONFIG SET can't change the setting; that takes a restart
+    # CONFIG SET changes it only on the receiving node, until that node restarts. This is for
+    # settings that concern one machine.
+    NODE = auto()
+    # CONFIG SET changes it on all nodes. The value survives restarts, and overrides their flags.
+    CLUSTER = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,16 +31,18 @@ class Setting:
     type: ValueType
     help: str = ""  # the text for --help; "" if the setting has no flag
     default: str = ""  # as one would type it; "" if there is none, or it is derived
-    derived: str = "none"  # tells --help how the value is derived if there is no default
+    # If there is no fixed default, --help shows this text instead, such as "the same as --port".
+    derived: str = "none"
     unset: object = None  # the value if the setting is not given and has no default
     redis: str = ""  # the name in a redis.conf and in CONFIG; "" if there is none
     scope: Scope = Scope.START
-    # The name of the ``Service`` method that applies a new value. Empty if no method is needed,
-    # because the setting is read on each use.
+    # The name of the ``Service`` method to call after CONFIG SET has changed the value. It is empty
+    # if the code reads the setting anew each time, so that nothing has to be called.
     apply: str = ""
     # An extra check for CONFIG SET. It gets the settings and the new value, and raises ValueError.
     check: Callable[[Any, Any], None] | None = None
-    group: str = ""  # the heading in --help; later settings inherit it
+    # The section heading in --help. If it is empty, the previous setting's heading is used.
+    group: str = ""
     field: str = ""  # the name of the field in ``Settings``
 
     @property
@@ -74,7 +79,10 @@ def directive(
 
 
 def rows_of(settings: type) -> tuple[Setting, ...]:
-    """Return the ``Setting`` of each field of a dataclass, with ``field`` and ``group`` filled in."""
+    """Collect the ``Setting`` declarations from the fields of the dataclass ``settings``.
+
+    Each gets the name of its field. One without a --help heading gets that of the previous setting.
+    """
     rows: list[Setting] = []
     for each in fields(settings):
         if row := each.metadata.get("row"):

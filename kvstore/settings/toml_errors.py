@@ -12,7 +12,8 @@ import unicodedata
 from collections.abc import Callable
 from typing import Final
 
-# Takes a key and its value without quotes. Returns what to write instead.
+# A callback that gets the key and the unquoted value of a faulty line, and returns advice on how to
+# write that line.
 Advise = Callable[[str, str], str]
 
 _POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")

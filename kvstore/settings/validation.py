@@ -89,7 +89,8 @@ def check_setting_conflicts(settings: Settings) -> None:
     _check_tls(settings)
     if settings.in_memory and settings.data_dir.parent.parent != MEMORY_DIR:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
-    # With only --join, the node waits for another one to restore the same backup.
+    # --restore-from is also valid with only --join: this node then waits for another node to
+    # restore the backup, and joins it.
     follows = settings.join_is_given and not settings.witness
     has_peers = (settings.bootstrap_expect or follows) and not settings.learner
     if settings.restore_from is not None and not (settings.primary or has_peers):
@@ -165,10 +166,10 @@ def _check_tls(settings: Settings) -> None:
 def is_local_address(host: str) -> bool:
     """Return whether this address belongs to this machine. No packet is sent.
 
-    A successful bind proves nothing under ``ip_nonlocal_bind=1``, which users of keepalived set. So
-    this connects a UDP socket to the address, and checks that the source address is the same. With
-    IPv4 the socket is bound first, and the connect fails unless the address is local. With IPv6 the
-    kernel chooses a local destination as its own source.
+    Just binding to the address is no test, because with ``ip_nonlocal_bind=1`` (common with
+    keepalived) any address can be bound. So this connects a UDP socket to the address, and checks
+    that the socket's source address is that same address. For IPv4 the socket is bound first, which
+    makes the connect fail for a foreign address. For IPv6 the kernel picks the source by itself.
     """
     try:
         found = socket.getaddrinfo(host, DISCARD_PORT, type=socket.SOCK_DGRAM)

@@ -158,8 +158,8 @@ def _parse_log_level(text: str) -> str:
 
 
 def _log_level_from_redis(text: bytes) -> str:
-    # Accept "nothing" separately. The error text below is that of Redis 7.0, which does not list
-    # it.
+    # Accept the level "nothing" outside ``enum_parser``, so that the error message lists only the
+    # levels that Redis 7.0 lists.
     if text.lower() == b"nothing":
         return "nothing"
     return enum_parser("debug", "verbose", "notice", "warning")(text).replace("notice", "info")
@@ -172,7 +172,10 @@ def choice(*words: str, metavar: str = "") -> ValueType:
 
 
 def integer(low: int = 0, high: int = INT64_MAX) -> ValueType:
-    """Return the type of an integer setting that has no flag, only a Redis directive."""
+    """Return the value type for an integer from ``low`` to ``high``.
+
+    The range is checked only in a redis.conf and in CONFIG SET, so do not use this type for a flag.
+    """
     return ValueType("NUMBER", int, from_redis=partial(parse_number, low=low, high=high))
 
 
