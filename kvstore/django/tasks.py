@@ -89,11 +89,12 @@ T = TypeVar("T")
 # A node that hangs is abandoned after this time.
 _SOCKET_TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 0.1
-# How long an idle worker blocks on its queues' wake lists, to which new tasks push an element. So
-# this is also how often it polls for delayed tasks.
+# The BLPOP timeout of an idle worker. A new task wakes the worker at once, but a delayed task that
+# becomes due does not, so it is noticed only after this timeout.
 _IDLE_S: Final = 1
 
-# If this request is a retry, the task may exist already, and may even be done. Then do nothing.
+# The script that adds a task to a queue. It does nothing if the task exists already, so that a
+# retry can't enqueue it twice.
 _ENQUEUE: Final = """
 local task, queue, wake = KEYS[1], KEYS[2], KEYS[3]
 if redis.call('EXISTS', task) == 1 then return end
@@ -107,8 +108,9 @@ _NOW: Final = """
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 """
-# Leases the first ready task. KEYS has the sets ``ready`` and ``later`` of each queue. Due tasks
-# move to ``ready`` at most a hundred at a time, so that no call takes long.
+# The script that takes the next task, and leases it to a worker. KEYS has two sorted sets for each
+# queue: ``ready`` with the runnable tasks, and ``later`` with the delayed and leased ones. It first
+# moves due tasks from ``later`` to ``ready``, at most a hundred per queue, to stay short.
 _CLAIM: Final = f"""{_NOW}
 local tasks, lease, worker, moment = unpack(ARGV)
 local first, place
@@ -137,7 +139,10 @@ redis.call('ZADD', KEYS[1], 'XX', now + ARGV[1], ARGV[2])
 
 @cache
 def _nodes(*urls: str) -> deque[redis.Redis]:
-    """A client for each node, shared by all threads. The first is the one to ask."""
+    """Return a redis-py client for each node. All threads share this deque.
+
+    Requests go to the first client, and the deque is rotated when that one fails.
+    """
     return deque(
         redis.Redis.from_url(
             url,
@@ -149,9 +154,10 @@ def _nodes(*urls: str) -> deque[redis.Redis]:
     )
 
 
-# The errors by which a node says that it can't serve the request now. Some versions of redis-py
-# have a class for such an error, and then strip its code from the text. In a transaction, redis-py
-# adds a prefix to the text.
+# The errors that mean "this node can't serve the request now". They are recognized both by class
+# and by text, because only some versions of redis-py have a class for them, and those versions
+# strip the error code from the text. The pattern also allows the prefix that redis-py adds in a
+# transaction.
 _RETRYABLE_CLASSES: Final = AskError, ClusterDownError, ReadOnlyError, TryAgainError
 _RETRYABLE_PATTERN: Final = re.compile(
     r"(^|of pipeline caused error: \W*)"
@@ -172,7 +178,8 @@ class ClaimedTask(NamedTuple):
     """A task that a worker has leased."""
 
     task_id: str
-    ready: str  # the keys of its queue's two sorted sets
+    # The keys of the queue's sorted sets: one for runnable tasks, one for delayed and leased tasks.
+    ready: str
     later: str
     fields: Mapping[str, str]
 
@@ -188,11 +195,13 @@ class TaskBackend(BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    # A task runs again this long after its worker has died.
+    # A worker's lease on its task lasts this long. If the worker dies and stops renewing the lease,
+    # the task runs again.
     lease_s = 30.0
     # How long the outcome of a task is kept: one day.
     outcome_s = 86400
-    # How long a request may take while no node answers. A primary that hangs is replaced in 8 s.
+    # How long to keep retrying a request while no node answers. This covers a failover, which takes
+    # up to 8 s if the primary hangs.
     patience_s = 15.0
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
@@ -219,7 +228,8 @@ class TaskBackend(BaseTaskBackend):
             "enqueued_at": timezone.now().isoformat(),
         }
         fields = {"call": json.dumps(call), "workers": ""}
-        # Tasks are done in the order of their ids: by priority, then by age.
+        # Workers take the task with the lowest id first. So the id begins with the inverted
+        # priority, followed by the current time.
         rank = f"{TASK_MAX_PRIORITY - task.priority:03}{time.time_ns() // 1_000_000}"
         task_id = rank + get_random_string(32)
         result = self._load_result(task_id, fields)
@@ -265,7 +275,7 @@ class TaskBackend(BaseTaskBackend):
             try:
                 outcome = _encode_success_outcome(_run(result))
             except KeyboardInterrupt:
-                raise  # the worker is being stopped: the task has not failed
+                raise  # Ctrl-C stops the worker, and must not be recorded as a task failure
             except BaseException as error:  # noqa: BLE001  # SystemExit too, as in Django's backends
                 # Finish inside the except block, so that Django logs the traceback.
                 self._finish(claimed, _encode_failure_outcome(error))
@@ -307,14 +317,18 @@ class TaskBackend(BaseTaskBackend):
         task_finished.send_robust(type(self), task_result=result)
 
     def _store_outcome(self, claimed: ClaimedTask, outcome: str) -> None:
-        """Store the outcome unless another worker already has, and dequeue the task."""
+        """Store a task's outcome, and remove the task from its queue.
+
+        If another worker has run the same task and finished first, its outcome is kept.
+        """
         task = self._key("task", claimed.task_id)
 
         def store(node: redis.Redis) -> None:
             with node.pipeline() as transaction:
                 transaction.hsetnx(task, "outcome", outcome)
                 transaction.expire(task, self.outcome_s)
-                transaction.zrem(claimed.ready, claimed.task_id)  # it is there if the lease expired
+                # The task is back in ``ready`` if its lease has expired meanwhile.
+                transaction.zrem(claimed.ready, claimed.task_id)
                 transaction.zrem(claimed.later, claimed.task_id)
                 transaction.execute()
 
@@ -330,7 +344,10 @@ class TaskBackend(BaseTaskBackend):
         return f"django-tasks:{self.alias}:{kind}:{name}"
 
     def _request_with_retry(self, request: Callable[[redis.Redis], T]) -> T:
-        """Run ``request`` on one node after another until one replies. It may execute twice."""
+        """Call ``request`` with one node's client after another, until one gives a reply.
+
+        The request must be safe to repeat, because a node may have executed it without replying.
+        """
         nodes = _nodes(*self.options["nodes"])
         started_s = time.monotonic()
         failures = 0
@@ -345,7 +362,8 @@ class TaskBackend(BaseTaskBackend):
                 failures += 1
                 if failures == 1:
                     log.warning("a node gave no answer, the others are asked: %s", error)
-            if nodes[0] is node:  # otherwise another thread has already rotated
+            # Move on to the next node, unless another thread has already done so.
+            if nodes[0] is node:
                 nodes.rotate(-1)
             time.sleep(_PAUSE_S)
 

@@ -55,6 +55,7 @@ class Command(BaseCommand):
         self.stdout.write(f"{worker_id} runs tasks of {', '.join(queues)}")
         self.stdout.flush()
         while not stopping.is_set():
-            close_old_connections()  # Django's database connections, as after each request
+            # Close stale database connections between tasks, as Django does between requests.
+            close_old_connections()
             if not tasks.run_next(queues, worker_id):
                 tasks.wait(queues)
