@@ -36,10 +36,11 @@ T = TypeVar("T")
 
 # Stay below 32,768, because Linux assigns the higher ports to outgoing connections.
 PORTS: Final = range(10_000, 32_768)
-# With these timeouts, a node may miss four heartbeats without starting an election. fsync is off,
-# because only a power failure would lose data without it, and killing a node does not.
+# Short timeouts make failovers fast, but still allow for four missed heartbeats. fsync is off for
+# speed. That loses no data in tests, because killing a process does not clear the page cache.
 DEFAULT_ARGS: Final = ("--heartbeat-interval=0.2", "--election-timeout=1.0-1.6", "--fsync=no")
-# Flags that a test may not pass, because ``Cluster`` chooses the names, addresses and directories.
+# The flags that a test may not pass, because ``Cluster`` sets names, addresses and directories
+# itself.
 RESERVED_FLAGS: Final = (
     *("--node-id", "--data-dir", "--join", "--primary", "--bootstrap-expect", "--host", "--port"),
     *("--peer-port", "--advertise-host", "--advertise-port", "--advertise-peer-port"),
@@ -269,16 +270,16 @@ class Cluster:
         voters = sum(not node._settings.learner for node in self.nodes)
 
         def all_vote() -> bool:
-            # Every node must know that all are voters, because any of them may have to win the next
-            # election.
+            # Wait until every node's membership shows all promotions to voter. A test may kill the
+            # primary at once, and then any node must be able to win the election.
             views = (node._ask("CLUSTER").get("members", ()) for node in self.nodes)
             return all(sum(member["voter"] for member in view) == voters for view in views)
 
         self._await(all_vote, "all nodes vote")
 
     def _start(self, node: Node, *, bootstraps: bool = False) -> None:
-        # The first node joins only itself, because a node bootstraps only after all others in
-        # --join have answered.
+        # Give the bootstrapping node only its own address in --join. Otherwise it would wait for
+        # the other nodes to answer before it creates the cluster.
         join = ",".join(f"{HOST}:{each.port}" for each in ([node] if bootstraps else self.nodes))
         relay_ports = ",".join(str(each._relay_port) for each in self.nodes)
         argv = [
@@ -301,14 +302,18 @@ class Cluster:
             status, primary = node._status(), self._primary_status()
             if not (status.get("serving") and primary):
                 return False
-            # A deposed primary believes that it serves, until it hears of the new term.
+            # Compare the terms too, because a deposed primary reports that it is serving until it
+            # hears of the new term.
             return bool(status["term"] == primary["term"] and status["applied_index"] >= committed)
 
         for node in nodes:
             self._await(partial(has_caught_up, node), f"{node.name} has caught up")
 
     def _primary_status(self) -> dict[str, Any] | None:
-        """The STATUS of the primary among the nodes without a fault, if a majority confirms it."""
+        """Return the STATUS of the current primary, or None if there is none.
+
+        Killed, frozen and partitioned nodes are not asked.
+        """
         for node in filter(self._is_up, self.nodes):
             status = node._status()
             # A read makes the node confirm its leadership with a majority, so a deposed primary
@@ -357,12 +362,15 @@ class Cluster:
 
 
 def _reserve_ports(candidates: Sequence[int], count: int, resources: ExitStack) -> list[int]:
-    """Pick free TCP ports, and keep other clusters from picking them while a node is down.
+    """Pick ``count`` free TCP ports, and reserve them until ``resources`` is closed.
 
-    The reservation is a UDP socket with the same number.
+    A port is reserved by binding the UDP port with the same number. Other test clusters try that
+    too, so they skip the port even while its node is down.
     """
     ports: list[int] = []
-    first = secrets.randbelow(len(candidates) or 1)  # not ``random``, which tests seed
+    # Start at a random port. Use ``secrets``, because tests may seed ``random``, and parallel runs
+    # would then all start at the same port.
+    first = secrets.randbelow(len(candidates) or 1)
     for index in range(len(candidates)):
         port = candidates[first - index]
         with suppress(OSError), ExitStack() as attempt:

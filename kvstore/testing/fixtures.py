@@ -27,7 +27,10 @@ def _kv_session_cluster(kv_server_args: Sequence[str]) -> Iterator[testing.Clust
 
 @pytest.fixture(scope="session")
 def kv_session_node(_kv_session_cluster: testing.Cluster) -> testing.Node:
-    """The node that ``kv_node`` uses, for fixtures with a wider scope. It is not emptied."""
+    """The same node as ``kv_node``, for use in module- or session-scoped fixtures.
+
+    Unlike ``kv_node``, this fixture does not delete the node's keys first.
+    """
     return _kv_session_cluster.nodes[0]
 
 

@@ -22,7 +22,7 @@ class Relays:
     """One relay in front of each node's peer port."""
 
     def __init__(self) -> None:
-        # By listening socket: the node's name and its peer port.
+        # Maps each relay's listening socket to the name and the real peer port of its node.
         self.listeners: dict[socket.socket, tuple[str, int]] = {}
         # Guards _isolated, and is notified when that changes.
         self._changed = threading.Condition()
@@ -31,7 +31,7 @@ class Relays:
     # ---- Main thread ----
 
     def open(self, name: str, relay_port: int, peer_port: int) -> None:
-        """Listen for a node. Raises OSError."""
+        """Start a relay that forwards ``relay_port`` to a node's ``peer_port``. Raises OSError."""
         listener = socket.create_server((HOST, relay_port))
         listener.setblocking(False)
         self.listeners[listener] = name, peer_port
@@ -59,7 +59,8 @@ class Relays:
     def _relay(self, caller: socket.socket, name: str, peer_port: int) -> None:
         with suppress(OSError), caller:
             caller.setblocking(True)
-            # The first line is the calling node's name, which launcher.py sends.
+            # The connecting node first sends its name on a line of its own (see launcher.py). That
+            # tells the relay which two nodes this connection links.
             with caller.makefile("rb", buffering=0) as stream:
                 ends = {name, stream.readline().decode(errors="replace").strip()}
             with socket.create_connection((HOST, peer_port)) as callee:

@@ -53,7 +53,9 @@ class SupervisorProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=ROOT,
-            env=env | {"PYTHONSAFEPATH": ""},  # so that -m finds the package in ``cwd``
+            # Clear PYTHONSAFEPATH, which would keep ``python -m`` from finding the package in
+            # ``cwd``.
+            env=env | {"PYTHONSAFEPATH": ""},
             start_new_session=True,
         )
         self._lock = threading.Lock()  # guards the pipes and _calls
@@ -79,7 +81,8 @@ class SupervisorProcess:
         if os.getpid() != self._owner_pid:
             return  # a forked child must not stop its parent's cluster
         self._process.communicate(b"\n")
-        if self._process.returncode < 0:  # the supervisor was killed, and left its nodes running
+        # If a signal has killed the supervisor, it could not clean up, so do that here.
+        if self._process.returncode < 0:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             _await_nodes_and_workers(self.directory)
@@ -91,7 +94,8 @@ class Supervisor:
 
     def __init__(self) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="kv-testing-"))
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest process of each node
+        # Maps each node's name to its most recently started process.
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._relays = Relays()
 
     # ---- Calls from the test process ----
@@ -106,8 +110,8 @@ class Supervisor:
         except OSError:
             return None
         with (self._directory / f"{name}.log").open("ab") as log:
-            # The node's children inherit stderr, and with it this lock. So the lock shows whether
-            # any of them is still alive.
+            # Lock the log file. The node and its child processes inherit the file as stderr, so the
+            # lock is released only when all of them have exited. The cleanup waits for that.
             fcntl.flock(log, fcntl.LOCK_SH)
             self._processes[name] = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self._directory
@@ -115,7 +119,8 @@ class Supervisor:
         return self._processes[name].pid
 
     def kill(self, name: str) -> None:
-        self._relays.close(name)  # before the kill, since peers redial as soon as it happens
+        # Close the relay first. Peers reconnect as soon as the node dies, and must be refused.
+        self._relays.close(name)
         self._processes[name].kill()
         self._processes[name].wait()
 
