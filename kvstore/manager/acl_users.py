@@ -1,4 +1,8 @@
-"""ACL files in the manager: imports their users, and logs in to a cluster that one has seeded."""
+"""The manager's handling of ACL files.
+
+It imports a file's users into a running cluster, and chooses its own login for a cluster that was
+created with ``--acl-file``.
+"""
 
 from __future__ import annotations
 
@@ -30,21 +34,24 @@ from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
-REPAIR_TIMEOUT_S: Final = 20.0  # for one user; a node may wait for an election
+REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait for an election
 
 
 class RepairUnsupportedError(ManagerError):
-    """All nodes that serve are too old to set users for a tool that has only the cluster secret."""
+    """All serving nodes run a version that does not accept ACL SETUSER with the cluster secret."""
 
 
 # ---- The manager's own login ---------------------------------------------------------------------
 
 
 def login_for(settings: Settings) -> Login:
-    """The login for nodes with these settings.
+    """Return the login with which the manager connects to nodes that have these settings.
 
-    With ``--acl-file`` it is the first of: the user that KV_USER names, ``default`` with a password
-    that is given, and a user of the file who may manage the cluster and whose password is readable.
+    With ``--acl-file``, the first of these that exists is used:
+
+    1. The user that KV_USER names.
+    2. ``default``, if a password is given.
+    3. A user in the file who may manage the cluster, and has no password or an unhashed one.
     """
     login = Login.of(settings)
     if settings.acl_file is None:
@@ -54,7 +61,8 @@ def login_for(settings: Settings) -> Login:
         return replace(login, user=own.user, password=own.password, password_file=own.password_file)
     if login.password or login.password_file:
         return login
-    with suppress(AclFileError):  # a cluster that exists does not need the file
+    # Ignore a missing or bad file, because an existing cluster has its users already.
+    with suppress(AclFileError):
         for line in _default_first(read_acl_file(settings.acl_file)):
             if _may_manage(line.user) and not line.user.needs_password:
                 is_default = line.user.name == DEFAULT_USER
@@ -83,7 +91,10 @@ def check_login_to_new_cluster(settings: Settings) -> None:
 
 
 def _default_first(lines: Sequence[AclLine]) -> list[AclLine]:
-    """The users of a new cluster. It has ``default`` even if the file does not."""
+    """Return the users that a new cluster gets from these lines, with ``default`` first.
+
+    ``default`` is included even if the file does not define it.
+    """
     by_name = {DEFAULT_USER: AclLine(0, default_user(), "")}
     return [*(by_name | {line.user.name: line for line in lines}).values()]
 
@@ -97,10 +108,11 @@ def _may_manage(user: User) -> bool:
 
 
 def import_users(path: Path, client: KVStoreClient, own_name: str, report: Report) -> None:
-    """Create or replace the users of an ACL file; the others stay. Raises ManagerError and KVError.
+    """Create or replace the users of an ACL file, and leave all other users as they are.
 
-    Nothing changes unless the whole file is acceptable. Then each user is one write. The user
-    ``own_name`` comes last, so an import that was interrupted can be repeated with the same login.
+    Nothing changes unless the whole file is valid. Each user is then set by its own write.
+    ``own_name``, the user that ``client`` is logged in as, is set last, so an interrupted import
+    can be repeated with the same login. Raises ManagerError or KVError.
     """
     lines = _read_for_import(path, cast(int, client.status().get("level", 1)))
     before = _users_of(client)
@@ -116,13 +128,18 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
         f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
     )
     for line in lines:
-        is_own = line.user.name == own_name and own_name in before  # else only the file had it
+        # ``own_name`` is not in ``before`` if only the nodes' ACL file defined it, and not the
+        # cluster. Then there is nothing to compare.
+        is_own = line.user.name == own_name and own_name in before
         if is_own and (note := _login_note(before[own_name], line.user)):
             report(note)
 
 
 def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
-    """``import_users`` after ``use_cluster_secret``, for a cluster that serves. Raises ManagerError."""
+    """Set the users of an ACL file, authenticating with the cluster secret instead of a login.
+
+    Call ``use_cluster_secret`` first. The cluster must have a primary. Raises ManagerError.
+    """
     assert status.primary is not None
     lines = _read_for_import(path, status.node(status.primary).level or 1)
     nodes = [each for each in status.live_data_nodes if each.serving and not each.problem]
@@ -130,7 +147,8 @@ def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
     for done, line in enumerate(lines):
         command = f"ACL SETUSER {line.user.name} reset {b' '.join(_rules(line)).decode()}"
         try:
-            # Older versions answer with their help. During an upgrade a secondary may be newer.
+            # A node that is too old for this replies with its list of commands. Then try the next
+            # node, because during an upgrade a secondary may be newer than the primary.
             while "commands" in query_node(nodes[0].address, command, REPAIR_TIMEOUT_S):
                 if not (nodes := nodes[1:]):
                     raise RepairUnsupportedError(
@@ -144,7 +162,11 @@ def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
 
 
 def _read_for_import(path: Path, level: int) -> list[AclLine]:
-    """The file's users, if a cluster at this level understands them all. Raises ManagerError."""
+    """Read the users of an ACL file.
+
+    Raises ManagerError if the file is invalid, or if a user needs a newer feature than the
+    cluster's compatibility ``level`` allows.
+    """
     try:
         lines = read_acl_file(path)
     except AclFileError as error:
@@ -156,9 +178,11 @@ def _read_for_import(path: Path, level: int) -> list[AclLine]:
 
 
 def _rules(line: AclLine) -> list[bytes]:
-    """The rules that build a line's user, with hashes in place of passwords.
+    """Return the ACL SETUSER rules that define this line's user, with passwords as hashes.
 
-    ``default`` gets its password too: a node takes the bare hash of one of its own for an echo of ACL LIST.
+    For ``default``, the plain password is sent too. If only its hash were sent, and the node had
+    the same password in its own settings, the node would assume that the hash was copied from ACL
+    LIST, and would not store it.
     """
     is_given = line.password and line.user.name == DEFAULT_USER
     return encode_arg(f"{line.user.text} >{line.password}" if is_given else line.user.text).split()
@@ -180,7 +204,7 @@ def _users_of(client: KVStoreClient) -> dict[str, User]:
 
 
 def _login_note(old: User, new: User) -> str:
-    """What the import has changed for the login that ran it; "" if nothing."""
+    """Return a notice if the import has changed the importing user's password or rights, or ""."""
     if not may_change_users(new):
         return (
             f"The user {new.name} can't manage the cluster any more. From now on, set KV_USER and "

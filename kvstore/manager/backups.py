@@ -39,8 +39,9 @@ from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 IDLE_TIMEOUT_S: Final = 60.0
-# A node copies its state before it sends the first byte. While it answers other requests, the copy
-# may go this long without progress: it may wait for a compaction, and older nodes report none.
+# A node makes a local copy of its state before it sends the first byte of a backup. As long as the
+# node answers STATUS, the copy may go this long without progress. The limit is generous because the
+# copy may wait for a compaction, and older nodes don't report progress.
 COPY_STALLED_S: Final = 1800.0
 COPY_POLL_S: Final = 2.0
 COPY_BYTES: Final = 1024**2
@@ -49,14 +50,15 @@ _CHECKING: Final = "checking the backup"
 
 
 def verify(path: Path, progress: Report = silent) -> str:
-    """Describe the content of a backup. Raises ManagerError unless every byte of it is intact."""
+    """Verify a whole backup, and return a summary of it. Raises ManagerError if it is damaged."""
     return _describe(_verified_header(path, progress))
 
 
 def verify_checksum(path: Path) -> str:
-    """Describe the content of a backup without decoding its rows, which takes far longer.
+    """Verify only a backup's checksum, and return a summary of the backup.
 
-    Raises ManagerError if the file is no backup, or has changed since it was written.
+    This is much faster than ``verify``, which decodes all the data. Raises ManagerError if the file
+    is not a backup, or has changed since it was written.
     """
     with _explaining_errors(path):
         verify_backup_checksum(path)
@@ -64,7 +66,7 @@ def verify_checksum(path: Path) -> str:
 
 
 def report_verification(path: Path, report: Report, progress: Report = silent) -> None:
-    """``verify`` a backup, and report its content and its time."""
+    """Verify a backup, and report a summary of it and the time of its last entry."""
     header = _verified_header(path, progress)
     report(f"{path} is intact: {_describe(header)}.")
     if header.last_stamp_ms:
@@ -98,7 +100,10 @@ def _explaining_errors(path: Path) -> Iterator[None]:
 
 
 def _verify_in_background(path: Path, progress: Report) -> str:
-    """``verify`` at a low priority if that takes long: a node may share this machine. Raises OSError too."""
+    """Like ``verify``, but check a large backup in a low-priority child process.
+
+    That keeps the check from slowing down a node on the same machine. Also raises OSError.
+    """
     if path.stat().st_size >= BACKGROUND_BYTES_MIN:
         args = str(path.absolute()), str(os.getpid())
         show = _share_reporter(_CHECKING, progress)
@@ -109,7 +114,8 @@ def _verify_in_background(path: Path, progress: Report) -> str:
                 show(float(line))
             if child.wait() == 0:
                 return _describe(read_header(path))
-    return verify(path, progress)  # which also says what the child has found
+    # The backup is small, or the child has failed. In that case, this raises the error to report.
+    return verify(path, progress)
 
 
 def _describe(header: StateHeader) -> str:
@@ -124,10 +130,10 @@ def receive_backup(
     whole: bool,
     clock: Callable[[], float] = time.monotonic,
 ) -> str:
-    """Write a node's backup to ``path``; returns a description of it.
+    """Download a node's backup to ``path``, and return a summary of it.
 
-    ``whole`` adds the entries that the node has not applied. Raises ManagerError, and then ``path``
-    is as it was.
+    With ``whole``, the log entries that the node has not applied yet are applied to the backup. On
+    failure it raises ManagerError, and leaves ``path`` unchanged.
     """
     partial = path.with_name(f"{path.name}.partial")
     log = path.with_name(f"{path.name}.log.partial")
@@ -158,7 +164,10 @@ def receive_backup(
 def _download(
     source: Address, state: Path, log: Path | None, progress: Report, clock: Callable[[], float]
 ) -> None:
-    """Write the node's state, synced to disk, and the rest of its log if there is a file for it."""
+    """Download the node's state to the file ``state``, and sync it to disk.
+
+    If ``log`` is given, also download the node's unapplied log entries to that file.
+    """
     with (
         create_owner_only_file(state) as file,
         connect_node(source, IDLE_TIMEOUT_S) as connection,
@@ -185,7 +194,7 @@ def _download(
 def _share_reporter(
     step: str, progress: Report, clock: Callable[[], float] = time.monotonic
 ) -> Callable[[float], None]:
-    """A callback that reports this step with the share that it is given, and the time left."""
+    """Return a callback that takes the fraction done, and reports "STEP: 40%, about 9 s left"."""
     time_left = TimeLeft(clock)
 
     def show(share: float) -> None:
@@ -197,7 +206,11 @@ def _share_reporter(
 def _await_first_byte(
     connection: socket.socket, source: Address, progress: Report, clock: Callable[[], float]
 ) -> bytes:
-    """Wait until the node has copied its state. Raises OSError if it hangs, or gets no further."""
+    """Wait for the first byte of the reply to BACKUP, and return it.
+
+    The node first makes a local copy of its state, whose progress is polled meanwhile. Raises
+    OSError if the node stops answering, or if the copy stalls.
+    """
     deadline, answered_s = Deadline(clock, COPY_STALLED_S), clock()
     connection.settimeout(COPY_POLL_S)
     while not deadline.has_passed:
@@ -207,7 +220,7 @@ def _await_first_byte(
             return first_byte
         try:
             step = _copy_progress(source)
-        except OSError:  # A busy node may miss an answer.
+        except OSError:  # Tolerate this for a while, because a busy node may miss a poll.
             if clock() > answered_s + IDLE_TIMEOUT_S:
                 raise
         else:
@@ -217,8 +230,8 @@ def _await_first_byte(
 
 
 def _copy_progress(source: Address) -> StepProgress:
-    """How much of its state the node has copied. Raises OSError if it does not answer."""
-    with suppress(RefusedError):  # That is an answer too.
+    """Ask the node how far it has copied its state. Raises OSError if it does not answer."""
+    with suppress(RefusedError):  # An error reply still shows that the node is alive.
         step = parse_progress(query_node(source, "STATUS").get("progress"))
         if step and step.step == Step.PREPARING:
             return step
@@ -246,7 +259,10 @@ def _format_mib(count: object) -> str:
 
 
 def main() -> None:
-    """Verify a backup, as the child of ``_verify_in_background``, which reads the printed shares."""
+    """Verify a backup in the child process of ``_verify_in_background``.
+
+    It prints the fraction done, one number per line, for the parent to display.
+    """
 
     def print_share(done: int, total: int) -> None:
         os.write(sys.stdout.fileno(), b"%f\n" % (done / max(total, done, 1)))

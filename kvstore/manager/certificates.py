@@ -1,14 +1,14 @@
 """Creates and renews TLS certificates, and the CA that signs them.
 
-The directory holds the CA's certificate and key, and a folder for each host with all that its nodes
-need. A second call renews the folders' files, and the CA when it is due. Nodes pick up renewed
-files without a restart.
+The directory holds the CA's certificate and key, and a folder for each host with all the files that
+its nodes need. Running this again renews the hosts' certificates, and the CA's if it expires soon.
+Nodes pick up renewed files without a restart.
 
-    ca.pem, ca-key.pem     the authority. Keep its key where no node is
-    HOST/ca.pem            copy this folder to the host
+    ca.pem, ca-key.pem     the CA. Keep its key on a machine that runs no node
+    HOST/ca.pem            copy the folder HOST to that host
     HOST/node.pem, HOST/node-key.pem
     HOST/cluster-secret
-    client/...             the same for clients, if they have to show a certificate
+    client/...             a certificate and key for clients, in case the nodes require one
 """
 
 from __future__ import annotations
@@ -31,20 +31,22 @@ from kvstore.text.progress_reports import ManagerError, Report
 from raft.storage.disk import write_atomically
 
 AUTHORITY_DAYS: Final = 3650
-CERTIFICATE_DAYS: Final = 397  # some clients refuse longer ones
+CERTIFICATE_DAYS: Final = 397  # Some clients refuse certificates that are valid for longer.
 CLIENT: Final = "client"
 
 
 def write_certificates(directory: Path, hosts: Sequence[str], report: Report = print) -> None:
     """Write or renew the certificates of these hosts.
 
-    Without any, renew all that are there, or make those for this machine alone.
+    If ``hosts`` is empty, renew all certificates in the directory. If it has none, create them for
+    localhost.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificate, key = _load_or_create_ca(directory, report)
     secret = directory / "cluster-secret"
     if not secret.exists():
-        # With a new secret, the hosts' nodes would no longer know each other.
+        # Recover the secret from a host's folder if possible. With a new secret, nodes that get the
+        # new files could not authenticate to nodes that still have the old ones.
         copy = min(directory.glob("*/cluster-secret"), default=None)
         content = copy.read_bytes() if copy else f"{secrets.token_hex(32)}\n".encode()
         write_atomically(secret, content)
@@ -76,7 +78,9 @@ def _load_or_create_ca(
     and vice versa, until the old one expires. The order in which files are copied does not matter.
     """
     certificate_path, key_path = directory / "ca.pem", directory / "ca-key.pem"
-    former = b""  # stays in the file, so that nodes can tell when clients need the new one
+    # The CA certificate that is being replaced. It stays in ca.pem, so that nodes can warn before
+    # it expires that clients need the new one.
+    former = b""
     if certificate_path.exists():
         try:
             key = serialization.load_pem_private_key(key_path.read_bytes(), None)

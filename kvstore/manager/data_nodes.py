@@ -1,4 +1,4 @@
-"""``DataNodes``: sends commands that any node with data can answer, and that reply with JSON."""
+"""``DataNodes``: sends a command to any node that holds data, and parses the JSON reply."""
 
 from __future__ import annotations
 
@@ -22,22 +22,25 @@ from raft.util.json_input import parse_json
 
 
 class DataNodes:
-    """Asks one node, the primary if possible, and the next one if that fails. Needs no majority."""
+    """Sends each command to one node that holds data, and tries the next node if that one fails.
+
+    The primary is tried first. This works without a majority.
+    """
 
     def __init__(self, operator: ClusterOperator) -> None:
         """Raises ManagerError if no node with data answers."""
-        self._nodes = _answering_nodes(operator)  # those that have not failed
-        self._connection: NodeConnection | None = None  # to the first of them
+        self._nodes = _answering_nodes(operator)  # A node is dropped from this list when it fails.
+        self._connection: NodeConnection | None = None  # the connection to ``_nodes[0]``
         self._failures: list[str] = []
 
     def check_not_paused(self) -> None:
-        """Raises ManagerError if a pause holds all requests, except those that report on health."""
+        """Raise ManagerError if CLIENT PAUSE ALL is in effect, because a command would block."""
         for each in (found for node in self._nodes for found in observed_problems(node)):
             if each.code == Code.PAUSED and each.text.startswith(ALL_PAUSED):
                 raise ManagerError(f"{each.text}. Try again then, or send CLIENT UNPAUSE")
 
     def ask(self, argv: Argv) -> dict[str, Any]:
-        """The JSON object that a node replies. Raises ManagerError."""
+        """Send a command, and return the JSON object in the reply. Raises ManagerError."""
         name = full_command_name(argv)
         while self._nodes:
             try:
@@ -67,7 +70,7 @@ class DataNodes:
 
 
 def _answering_nodes(operator: ClusterOperator) -> list[NodeReport]:
-    """The nodes with data that answer, the primary first. Raises ManagerError if there are none."""
+    """Return the data nodes that answer, the primary first. Raises ManagerError if none does."""
     status = operator.status()
     if nodes := [node for node in status.live_data_nodes if node.role and node.cluster_id]:
         return sorted(nodes, key=lambda node: (node.role != "PRIMARY", not node.serving))

@@ -1,9 +1,13 @@
-"""``Deadline``: how long a tool waits for nodes, and how much time their work has left.
+"""``Deadline``: decides how long a tool waits for nodes, and estimates the time they still need.
 
-Rule 1: the time counts from the last progress, so no amount of data makes a wait fail.
-Rule 2: only a new high is progress. A node that begins a step again and again is stuck.
-Rule 3: a node in a long step (``kvstore/health/long_steps.py``) gets STALLED_S for its next progress,
-unless the caller has chosen a timeout.
+Rule 1: the timeout counts from the last progress, so a large data set does not make a wait fail.
+
+Rule 2: only getting further than ever before counts as progress. So a node that keeps starting the
+same work over, such as loading its data, times out.
+
+Rule 3: a node in a *step*, which is slow work such as loading or copying data
+(``kvstore/health/long_steps.py``), may go STALLED_S without progress. A timeout that the caller
+gives applies to steps too.
 """
 
 from __future__ import annotations
@@ -17,12 +21,13 @@ from kvstore.health.long_steps import STALLED_S, StepProgress, progress_text
 from kvstore.text.units import format_duration
 
 TIMEOUT_S_DEFAULT: Final = 60.0
-ESTIMATE_AFTER_S: Final = 2.0  # A shorter sample says little about the speed of a step.
+# Watch a step for this long before estimating its remaining time. A shorter sample is unreliable.
+ESTIMATE_AFTER_S: Final = 2.0
 _APPLYING: Final = "applying"
 
 
 class TimeLeft:
-    """Estimates the time that one step has left, from its average speed since it was first seen."""
+    """Estimates the remaining time of a long task from its average speed so far."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -31,14 +36,16 @@ class TimeLeft:
         self._text = ""
 
     def text(self, share: float | None) -> str:
-        """The end of a sentence, such as ", about 40 s left"; "" if there is no estimate.
+        """Return a suffix such as ", about 40 s left", or "" if there is no estimate yet.
 
-        It changes only with the percentage, so that a step prints at most a hundred lines.
+        ``share`` is the fraction of the task that is done. The text changes only when the whole
+        percentage does, so a task prints about a hundred progress lines at most.
         """
         if share is None:
             return ""
         now_s = self._clock()
-        # A step may rest at zero for long before it begins.
+        # Measure anew if the task has started over, or was still at 0 %. It may stay at 0 % for a
+        # long time before it really begins, which would distort the speed.
         if share < self._share or not self._share:
             self._first_s, self._first_share, self._text = now_s, share, ""
         elif f"{share:.0%}" != f"{self._share:.0%}" and now_s - self._first_s >= ESTIMATE_AFTER_S:
@@ -49,9 +56,9 @@ class TimeLeft:
 
 
 class Deadline:
-    """The end of a wait for nodes.
+    """A deadline for waiting on nodes, which is extended whenever they make progress.
 
-    ``timeout_s`` is the time that may pass without progress, and ``limit_s`` that of the whole wait.
+    ``timeout_s`` is how long the wait may go without progress. ``limit_s`` limits the total wait.
     """
 
     def __init__(
@@ -65,10 +72,12 @@ class Deadline:
         self._step_timeout_s = STALLED_S if timeout_s is None else timeout_s
         self._progress_s = clock()
         self._limit_at_s = self._progress_s + limit_s
-        self._in_step_s = -math.inf  # This is when a node was last seen in a long step.
+        # When a node was last seen in a step, that is, in slow work such as loading its data.
+        self._in_step_s = -math.inf
         self._highs: dict[Hashable, float] = {}
-        self._estimates: dict[tuple[str, str], TimeLeft] = {}  # The key is the node and its step.
-        # For each step of the last status, its sentence and the words for the time left.
+        self._estimates: dict[tuple[str, str], TimeLeft] = {}  # by node name and step name
+        # Maps a progress sentence ("node2 is loading its data: 40%") to its suffix (", about 9 s
+        # left"), for the nodes in the latest status.
         self._time_left: dict[str, str] = {}
 
     @property
@@ -78,28 +87,38 @@ class Deadline:
         return self._clock() > min(end_s, self._limit_at_s)
 
     def extend_on_progress(self, status: ClusterStatus) -> None:
-        """Restart the timeout if a node has got further in a step, or has less left to apply."""
+        """Restart the timeout if a node has made progress.
+
+        Progress is getting further in slow work such as loading data, or having fewer log entries
+        left to apply than ever before.
+        """
         self._time_left.clear()
         for node in status.nodes:
             backlog = max(node.lag or 0, (node.commit_index or 0) - (node.applied_index or 0))
             if progress := long_step(status, node):
-                # A new primary begins the copy anew, which is no fault of the receiver.
+                # Track progress separately for each primary. A new primary restarts a snapshot
+                # transfer from 0 %, which does not mean that the receiver is stuck.
                 self.extend_on_step(node.node_id, progress, attempt=status.primary)
             elif node.unready_reason and backlog > 0:
                 self._extend_on_high((node.node_id, _APPLYING), -backlog)
 
     def extend_on_step(self, name: str, progress: StepProgress, attempt: str | None = None) -> str:
-        """Restart the timeout if this node has got further. Returns a sentence about its step."""
+        """Restart the timeout if this node has got further in its slow work than ever before.
+
+        Returns a sentence such as "node2 is loading its data: 40%, about 9 s left".
+        """
         self._in_step_s = self._clock()
         if self._extend_on_high((name, progress.step, attempt), progress.share or 0.0):
-            self._highs.pop((name, _APPLYING), None)  # The backlog grows during a step.
+            # Unapplied entries pile up during this work. Forget the node's smallest backlog, so
+            # that working off the new one counts as progress.
+            self._highs.pop((name, _APPLYING), None)
         estimate = self._estimates.setdefault((name, progress.step), TimeLeft(self._clock))
         sentence = f"{name} {progress_text(progress)}"
         self._time_left[sentence] = estimate.text(progress.share)
         return self.with_time_left(sentence)
 
     def with_time_left(self, waiting: str) -> str:
-        """This reason for waiting, with the time left if it is a step that has an estimate."""
+        """Append the estimated remaining time, if there is one, to the sentence ``waiting``."""
         return waiting + self._time_left.get(waiting, "")
 
     def _extend_on_high(self, key: Hashable, value: float) -> bool:

@@ -1,13 +1,15 @@
 """Exports all data as JSON lines, and imports from a file or a running Redis.
 
-An export is made from a backup, so it is a consistent snapshot of all databases. Each line is a
-key:
+An export is made from a backup, so it is a consistent snapshot of all databases. Each line
+describes one key:
 
-    {"key": "user:1", "value": {"name": "Ann"}}         a JSON document, as it is spelled
-    {"key": "greeting", "text": "hello"}                any other text
-    {"key": "logo", "base64": "iVBORw0..."}             any other bytes; "key_base64" for such a key
-    {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_collections.py``
-    {..., "database": 3, "expires_ms": 1797850757000}   if it is not 0; if it expires, in Unix time
+    {"key": "user:1", "value": {"name": "Ann"}}    a string that is a JSON document, verbatim
+    {"key": "greeting", "text": "hello"}           any other UTF-8 string
+    {"key": "logo", "base64": "iVBORw0..."}        a binary string
+    {"key": "jobs", "list": ["a", "b"]}            a collection
+
+A binary key name is in "key_base64". A line has "database" unless that is 0, and "expires_ms", in
+Unix time, if the key expires. ``kvstore/client/json_collections.py`` defines the collections.
 
 ``kvstore/client/jsonl_record_parser.py`` reads these lines, for ``kv-cluster import`` and
 ``kv-client --load``.
@@ -62,7 +64,8 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
                 if not count % 100_000:
                     progress(f"{count:,} keys are written")
             file.flush()
-            sync(file.fileno())  # or a power cut may leave the name without the content
+            # Without the sync, a power cut after the rename could leave an empty file.
+            sync(file.fileno())
         partial.replace(path)
         sync_directory(path.parent)
     except OSError as error:
@@ -74,7 +77,10 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
 
 
 def _check_is_no_backup(path: Path) -> None:
-    """An export may replace an earlier one, but it lacks a backup's users, settings and functions."""
+    """Raise ManagerError if ``path`` is a backup or an RDB file, which an export must not replace.
+
+    An export is no substitute, because it lacks users, settings and functions.
+    """
     if not (path.is_file() and os.access(path, os.R_OK)):
         return
     with path.open("rb") as file:
@@ -103,7 +109,8 @@ def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
                 yield fields | to_json(content)
             elif (document := _parse_single_line_json(content)) is None:
                 yield fields | _text_or_base64_field("text", content)
-            else:  # as it is spelled: 1.10 stays 1.10
+            else:
+                # Insert the document verbatim. Encoding it again would turn 1.10 into 1.1.
                 yield f'{json.dumps(fields, ensure_ascii=False)[:-1]}, "value": {document}}}'
 
 
@@ -116,8 +123,8 @@ def _text_or_base64_field(name: str, data: bytes) -> dict[str, object]:
 
 
 def _parse_single_line_json(value: bytes) -> str | None:
-    """A JSON object or array that stands on one line; None for anything else."""
-    # Blanks at its end would be lost in the line.
+    """Return the value as text if it is a JSON object or array on one line, or else None."""
+    # It must begin and end with its brackets, because an import would lose surrounding whitespace.
     if value[:1] + value[-1:] not in (b"{}", b"[]") or b"\n" in value or b"\r" in value:
         return None
     try:
@@ -133,10 +140,11 @@ def _parse_single_line_json(value: bytes) -> str | None:
 def import_data(
     source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
 ) -> None:
-    """Import from a running Redis that a URL names, or from a ``dump.rdb``, JSON lines or an ACL file.
+    """Import from the URL of a running Redis, or from a ``dump.rdb``, JSON lines or an ACL file.
 
-    See ``kvstore/manager/migration/redis_import.py`` for ``force``. It also accepts a dump that is
-    older than the append-only file beside it. Raises ManagerError, also if something was left out.
+    For a URL, ``force`` starts a first import even if the cluster already has some of the keys. For
+    a dump, ``force`` accepts one that is older than the append-only file beside it. Raises
+    ManagerError on failure, and also if some data was skipped.
     """
     path = Path(source)
     if "://" not in source and path.is_dir():
@@ -167,7 +175,10 @@ def import_data(
 
 
 def _check_dump_is_current(path: Path) -> None:
-    """Raises ManagerError for a dump of Redis that lacks what was written later. Raises OSError."""
+    """Raise ManagerError if this is an RDB dump with a newer append-only file beside it.
+
+    Such a dump lacks the latest writes. Also raises OSError.
+    """
     with path.open("rb") as file:
         is_dump = has_rdb_magic(file.read(len(MAGIC)))
     if is_dump and (log := find_aof(path)) and log.seems_newer:

@@ -1,14 +1,15 @@
 """Finds out with which flags a node was last started.
 
-Versions before 0.12.0 do not write ``last-flags``, so after a rollback that file may describe an
-earlier start. The evidence, in order:
+A node writes its flags to the file ``last-flags``. Versions before 0.12.0 don't, so after a
+downgrade that file may describe an earlier start. These sources are tried in order:
 
-1. The node has confirmed the file: see ``kvstore/daemon/last_flags.py``.
-2. The node still runs, and its process shows its flags and variables.
-3. A manager has started the node, and the node's log shows that its version wrote the file. A log that
-   was rotated or not copied shows no other version either, and 0.12.0 started such a node.
+1. The file, if the last process has marked it as current (``kvstore/daemon/last_flags.py``).
+2. The command line and environment of the node's process, if it is still running.
+3. The file, if a manager started the node and the node's log shows version 0.12.0, which writes
+   the file but does not mark it. A log that shows no version, because it was rotated or not
+   copied, is accepted too.
 
-Without any of these, the last start is not known. Nothing here changes a file.
+Otherwise the last start is not known. Nothing here changes a file.
 """
 
 from __future__ import annotations
@@ -38,22 +39,26 @@ from raft.util.json_input import parse_json
 
 _SERVER_PROGRAMS: Final = ("kv_store_server", "kv-store-server")
 _STARTING: Final = re.compile(rb"starting version=(?P<version>\S+) python=\S+( pid=(?P<pid>\d+))?")
-_WRITES_UNCONFIRMED: Final = b"0.12.0"  # the version that writes the file, but does not confirm it
+# This version writes ``last-flags``, but does not mark the file as current, as later ones do.
+_WRITES_UNCONFIRMED: Final = b"0.12.0"
 
 
 class LastStart(NamedTuple):
     """What is known of a node's last start."""
 
-    flags: list[str] | None = None  # in the form of ``last-flags``; None if nothing names any
-    is_known: bool = True  # False: ``flags`` may be those of an earlier start
-    is_unrecorded: bool = False  # it may have been by hand, and ``last-flags`` may not describe it
+    flags: list[str] | None = None  # as ``last-flags`` stores them; None if none were found
+    is_known: bool = True  # If False, ``flags`` may come from an earlier start.
+    # Whether the node may have been started by hand, by a version that did not write
+    # ``last-flags``.
+    is_unrecorded: bool = False
 
 
 def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
-    """Examine a node's directory, and the two files that a manager keeps for the node."""
+    """Work out a node's last start from its directory, its pid file and its log."""
     recorded = read_last_flags(directory)
     if recorded is None and not os.path.exists(directory / IDENTITY_NAME):
-        return LastStart()  # the directory is new, whatever the log says of an earlier one
+        # The directory is new, so any start in the log belongs to an earlier node of this name.
+        return LastStart()
     if is_confirmed(directory):
         return LastStart(recorded, is_known=recorded is not None, is_unrecorded=recorded is None)
     if running := inspect_running_node(directory, pid_file):
@@ -61,7 +66,8 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
         return LastStart(recorded) if recorded is not None and is_same else running
     version, logged_pid = _read_last_logged_start(log)
     pid = _read_lock_pid(directory)
-    # Only versions that confirm the file log their pid. So another one has run after that start.
+    # If the last start in the log has another pid than the lock file, then another process has run
+    # here since, without writing to this log. Versions up to 0.12.0 log no pid.
     has_other_pid = logged_pid not in (None, pid)
     is_by_hand = has_other_pid or _was_started_by_hand(directory, log, recorded)
     if is_by_hand and not _has_managers_pid(directory, pid_file):
@@ -71,7 +77,10 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
 
 
 def inspect_running_node(directory: Path, pid_file: Path) -> LastStart | None:
-    """The start of the node that runs in this directory; None if no such process can be read."""
+    """Read the flags from the process that is running in this directory.
+
+    Returns None if there is no such process, or if it can't be inspected.
+    """
     lock = directory / "lock"
     with suppress(OSError, ValueError, StopIteration, psutil.Error, ConfigError):
         process = psutil.Process(int(lock.read_bytes()))
@@ -87,7 +96,8 @@ def inspect_running_node(directory: Path, pid_file: Path) -> LastStart | None:
         if not is_managed:
             ports = [each for each in flags if flag_name(each) in PORT_FLAGS]
             return LastStart([*select_own_flags(flags), *ports], is_unrecorded=True)
-        # A manager before 0.12.0 sets no such variable, and gives a node no flags of its own.
+        # A manager before 0.12.0 does not set SHARED_VARIABLE. It gives all nodes the same flags,
+        # so the whole command line counts as shared.
         shared = environ.get(SHARED_VARIABLE, " ".join(map(flag_name, argv))).split()
         return LastStart([SHARED, *select_own_flags(flags, shared)])
     return None
@@ -101,7 +111,7 @@ def _read_lock_pid(directory: Path) -> int | None:
 
 
 def _has_managers_pid(directory: Path, pid_file: Path) -> bool:
-    """Whether the last process in this directory is the one in the manager's pid file."""
+    """Return whether the manager's pid file names the last process that ran in this directory."""
     with suppress(OSError, ValueError):
         fields, pid = parse_json(pid_file.read_bytes()), _read_lock_pid(directory)
         return isinstance(fields, dict) and pid is not None and fields.get("pid") == pid
@@ -116,20 +126,23 @@ def _was_started_by_hand(directory: Path, log: Path, recorded: list[str] | None)
     with suppress(OSError):
         paths = directory / IDENTITY_NAME, log, directory / "lock"
         joined_ns, logged_ns, started_ns = (path.stat().st_mtime_ns for path in paths)
-        # In a copy all times are new, and the log is older or newer than both other files.
+        # A start by hand leaves the lock file newer than the log. Also require the log to be newer
+        # than the identity file, to rule out a copied directory. Copying renews all times, and
+        # copies the log either before or after both other files.
         if joined_ns < logged_ns < started_ns:
             return True
-    return any(flag_name(each) == "--port" for each in recorded or ())  # a manager's node omits it
+    # A node records --port in ``last-flags`` only if no manager has started it.
+    return any(flag_name(each) == "--port" for each in recorded or ())
 
 
 def _read_last_logged_start(log: Path) -> tuple[bytes, int | None]:
-    """The version and the pid of the last start in this log, as far as it names them."""
+    """Return the version and the pid of the last start in this log; b"" or None if not logged."""
     with (
         suppress(OSError, ValueError),
         log.open("rb") as file,
         mmap(file.fileno(), 0, access=ACCESS_READ) as text,
     ):
-        text.seek(text.rfind(b"starting version="))  # raises ValueError if there is none
+        text.seek(text.rfind(b"starting version="))  # Without a match, seek(-1) raises ValueError.
         if found := _STARTING.match(text.readline()):
             return found["version"], int(found["pid"]) if found["pid"] else None
     return b"", None

@@ -1,7 +1,8 @@
 """The record of this host's nodes: their names, ports, flags and directories.
 
-``cluster.json`` in the data directory records them. A node is recorded before its process starts,
-so that no process is ever forgotten. ``cluster.lock`` keeps other managers out meanwhile.
+The record is the file ``cluster.json`` in the data directory. It is first written when the first
+node has bootstrapped the cluster. Every other node is recorded before its process starts, so that
+no process is ever forgotten. A manager locks ``cluster.lock`` while it makes changes.
 """
 
 from __future__ import annotations
@@ -62,18 +63,23 @@ from raft.util.aliases import alias_members
 
 NODES_DEFAULT: Final = 3
 NODES_WITH_WITNESS_MIN: Final = 3
-RECORD_FORMAT: Final = 2  # format 1 held a number of nodes instead of the nodes
+# The version of cluster.json's layout. Format 1 had only a count of the nodes, and is refused.
+RECORD_FORMAT: Final = 2
 LOCK_TIMEOUT_S: Final = 5.0
 LOCK_POLL_S: Final = 0.05
-# The manager gives these flags to the nodes itself, so a user must not.
+# The manager passes these flags to each node itself, so the user must not give them.
 MANAGED_FLAGS: Final = (
     *("--node-id", "--port", "--peer-port", "--data-dir", "--join"),
     *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
-    *("--advertise-port", "--advertise-peer-port"),  # they would be the same for all nodes
+    # One value for all nodes would be wrong, because each node has its own ports.
+    *("--advertise-port", "--advertise-peer-port"),
 )
-# The value of these flags may be the same as before, although its text is not.
+# A node may record these flags with another value than the user gave: each node gets its own HTTP
+# port and socket, and a backup command is omitted because it may hold a secret. So a different
+# value does not prove that the setting has changed.
 _DERIVED_FLAGS: Final = frozenset(("--http-port", "--unix-socket", "--backup-command"))
-# Each node derives a value of its own from these variables, as it does from their flags.
+# The manager derives a different value for each node from these environment variables, as it does
+# from --http-port and --unix-socket.
 _PER_NODE_VARIABLES: Final = ("KV_HTTP_PORT", "KV_UNIX_SOCKET")
 
 
@@ -83,25 +89,30 @@ class LocalNode:
 
     node_id: str
     listen_host: str
-    address: Address  # where clients and other nodes find it
+    address: Address  # the address at which clients and other nodes reach this node
     peer_port: int
-    home: Path  # the data directory of the cluster; the node's log and pid file are here
-    directory: Path  # the node's own data
-    in_memory: bool  # ``directory`` is lost when the process exits
+    home: Path  # the cluster's data directory, which holds the node's log and pid file
+    directory: Path  # the node's own data directory
+    in_memory: bool  # If true, the data in ``directory`` does not survive the process.
     flags: tuple[str, ...]  # the server flags that differ from node to node
-    learner: bool  # never votes
+    learner: bool  # A learner gets the log, but never votes.
     http_port: int | None = None
     unix_socket: Path | None = None
-    page: str | None = None  # the URL of its page for browsers
-    witness: bool = False  # votes, and has no data
-    _own_flags: tuple[str, ...] = ()  # see ``kvstore/manager/own_flags.py``
-    _dropped_flags: tuple[str, ...] = ()  # that it had, and that its next start lacks
-    _has_unknown_start: bool = False  # so it may have had more settings than the manager knows
-    _obstacle: str = ""  # why it can't be started with the settings that it had
+    page: str | None = None  # the URL of the node's status page
+    witness: bool = False  # A witness votes, but holds no data.
+    # The flags that this node keeps from its last start, in addition to those that all nodes share.
+    # See ``kvstore/manager/own_flags.py``.
+    _own_flags: tuple[str, ...] = ()
+    # The flags of the node's last start that its next start will no longer have.
+    _dropped_flags: tuple[str, ...] = ()
+    # Whether the node may last have been started by hand, with flags that were not recorded.
+    _has_unknown_start: bool = False
+    # Why the node can't be started with the settings of its last start; "" if it can.
+    _obstacle: str = ""
 
     @property
     def role(self) -> str:
-        """The node's role unless it is elected."""
+        """The role that the node has while it is not the primary."""
         return "WITNESS" if self.witness else "LEARNER" if self.learner else "SECONDARY"
 
     @property
@@ -110,7 +121,7 @@ class LocalNode:
 
     @property
     def local_address(self) -> Address:
-        """Where this host reaches the node, whatever address others use."""
+        """The address at which this host reaches the node. Other hosts may use a different one."""
         loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}
         return Address(loopback.get(self.listen_host, self.listen_host), self.port)
 
@@ -128,7 +139,8 @@ class LocalNode:
         Raises OSError, ValueError, KeyError or TypeError if the file is damaged.
         """
         if self.in_memory:
-            return {}  # the directory of an earlier process means nothing
+            # An in-memory node starts empty, so files left by an earlier process don't count.
+            return {}
         try:
             identity = json.loads((self.directory / IDENTITY_NAME).read_bytes())
         except FileNotFoundError:
@@ -136,18 +148,22 @@ class LocalNode:
         return {name: str(identity[name]) for name in ("cluster_id", "member_id")}
 
     def cluster_id(self) -> str | None:
-        """The cluster to which its data belongs; "" if it has none, None if that is not known."""
+        """Return the id of the cluster to which the node's data belongs.
+
+        Returns "" if it belongs to none, and None if its identity file can't be read.
+        """
         try:
             return self.identity().get("cluster_id", "")
         except (OSError, ValueError, KeyError, TypeError):
-            return None  # damaged is not empty: the node itself will say what is wrong
+            # Don't report a damaged directory as empty. The node explains the damage at its start.
+            return None
 
     def holds_data(self) -> bool:
-        """Whether the node belongs to a cluster already, and so must not bootstrap or join another."""
+        """Return whether the node's directory belongs to a cluster. A damaged one counts too."""
         return self.cluster_id() != ""
 
     def would_ignore_disk_data(self) -> bool:
-        """Whether it is to run in memory although it has data on disk, which it would not read."""
+        """Return whether the node is set to run in memory although it has data on disk."""
         return self.in_memory and (self.home / self.node_id / IDENTITY_NAME).exists()
 
     def clean_up(self) -> None:
@@ -159,7 +175,7 @@ class LocalNode:
                 self.directory.parent.rmdir()
 
     def check_unused(self) -> None:
-        """Raises ManagerError if a process has its data on disk open, whoever has started that."""
+        """Raise ManagerError if any process has locked the node's data directory on disk."""
         lock = self.home / self.node_id / "lock"
         if lock.exists():
             if (file := _try_lock(lock)) is None:
@@ -170,7 +186,10 @@ class LocalNode:
             file.close()
 
     def move_aside(self, why: str) -> Path | None:
-        """Rename the node's directory, so that the node starts empty. The new path, if any."""
+        """Rename the node's directory, so that the node starts empty.
+
+        Returns the new path, or None if there was no directory.
+        """
         if not self.directory.is_dir():
             return None
         return self.directory.rename(
@@ -186,26 +205,30 @@ def _with_page(node: LocalNode, settings: Settings) -> LocalNode:
 
 
 def _try_lock(path: Path) -> TextIO | None:
-    """Open and lock a file until it is closed; None if another process holds the lock."""
+    """Open and lock a file, or return None if another process holds the lock.
+
+    Closing the returned file releases the lock.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     file = path.open("a")
     with suppress(BlockingIOError, FileNotFoundError):
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.path.samestat(os.fstat(file.fileno()), path.stat()):  # it was not removed meanwhile
+        # The previous holder may have deleted the file, and a lock on a deleted file is worthless.
+        if os.path.samestat(os.fstat(file.fileno()), path.stat()):
             return file
     file.close()
     return None
 
 
 def _remove_empty_directories(aside: Path) -> None:
-    """Remove the directory if nothing was set aside, and those in it that are empty."""
+    """Remove the empty subdirectories of ``aside``, and then ``aside`` itself if it is empty."""
     for directory in (*aside.glob("*"), aside):
         with suppress(OSError):
             directory.rmdir()
 
 
 def _timestamped_path(path: Path) -> Path:
-    """``path`` with the present time appended, and a number if that name is taken."""
+    """Return ``path`` with the current time appended, plus a counter if that name is taken."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     names = (f"{path.name}-{stamp}" + (f"-{n}" if n > 1 else "") for n in itertools.count(1))
     return next(candidate for name in names if not (candidate := path.with_name(name)).exists())
@@ -234,13 +257,14 @@ class ClusterRecord:
     base_port: int
     nodes: Mapping[str, NodeRecord]  # by node id
     server_args: tuple[str, ...] = ()  # the flags that all nodes were last started with
-    # Where a restore puts the old data until it has bootstrapped its cluster. Meanwhile there is no
-    # cluster id, and nodes refuse to start with what is here.
+    # During a restore, the name of the subdirectory that holds the old data. It is cleared once the
+    # restore has bootstrapped its new cluster. While it is set, ``cluster_id`` is "", and every
+    # node except the restoring one refuses to start.
     aside: str = ""
 
     @staticmethod
     def load(path: Path) -> ClusterRecord | None:
-        """The record in a file; None if there is none. Raises ManagerError if it is damaged."""
+        """Read a ``cluster.json``; return None if it is missing. Raises ManagerError if damaged."""
         try:
             record = json.loads(path.read_bytes())
             if (version := record.get("format", 1)) != RECORD_FORMAT:
@@ -294,16 +318,17 @@ def write_durably(path: Path, fields: Mapping[str, object]) -> None:
 
 def node_environment() -> dict[str, str]:
     """The environment variables for node processes."""
-    # The login variables are for clients. A server would take some of them for its own settings.
+    # Leave out the variables with which clients log in, such as KV_PASSWORD_FILE. A server would
+    # mistake some of them for its own settings.
     return {name: text for name, text in os.environ.items() if name not in LOGIN_VARIABLES}
 
 
 class LocalNodes:
-    """The recorded nodes, or, before the cluster is bootstrapped, the nodes that it will have.
+    """The nodes that ``cluster.json`` lists or, if it is missing, those of a new cluster.
 
-    ``base_port=None`` takes the recorded port, or free ones. With ``witness`` the last new node is
-    a witness. Raises ConfigError if the nodes would refuse their settings, and ManagerError if
-    these contradict the record.
+    ``base_port=None`` means the base port in that file, or free ports for a new cluster. With
+    ``witness``, the last new node is a witness. Raises ConfigError if the nodes would refuse their
+    settings, and ManagerError if the arguments contradict the file.
     """
 
     def __init__(
@@ -335,23 +360,28 @@ class LocalNodes:
         self.record_path = data_dir / RECORD_NAME
         self.record: ClusterRecord | None = None
         self.nodes: tuple[LocalNode, ...] = ()
-        self._node_ids: tuple[str, ...] = ()  # at the last ``load``
+        self._node_ids: tuple[str, ...] = ()  # the names of the nodes, as of the last ``load``
         self._clock = clock
         self._count = count
         self._wants_witness = witness
         self._base_port = base_port
         self._given_args = None if server_args is None else tuple(server_args)
-        self._recorded_args: tuple[str, ...] = ()  # that the nodes were last started with
-        self._server_args: tuple[str, ...] = ()  # with which they start from now on
-        self._shared_args: tuple[str, ...] = ()  # those of them that no variable overrides now
+        # The flags for all nodes that cluster.json has from the last start.
+        self._recorded_args: tuple[str, ...] = ()
+        # The recorded flags merged with those given now. The next start records these.
+        self._server_args: tuple[str, ...] = ()
+        # ``_server_args`` without the recorded flags that an environment variable now overrides.
+        # These are passed on the nodes' command lines.
+        self._shared_args: tuple[str, ...] = ()
         self.load()
 
     def load(self) -> None:
-        """Read the record again, because another manager may have changed it."""
+        """Read ``cluster.json`` again, because another manager may have changed it."""
         self.record = ClusterRecord.load(self.record_path)
         self._recorded_args = merged_flags(self.record.server_args if self.record else (), ())
         self._server_args = self._recorded_args
-        if self._given_args is not None:  # an empty list removes all flags
+        if self._given_args is not None:
+            # An empty list (``--`` with nothing after it) removes all recorded flags.
             held = self._recorded_args if self._given_args else ()
             in_file = flags_set_by_given_file(self._given_args)
             held = tuple(flag for flag in held if flag_name(flag) not in in_file)
@@ -379,7 +409,10 @@ class LocalNodes:
         self.nodes = tuple(self._node_of(node_id, record) for node_id, record in records.items())
 
     def _count_unrecorded_nodes(self) -> int:
-        """The default number of nodes, or more if node4 and so on were started here by hand."""
+        """Return the number of nodes to assume if there is no ``cluster.json``.
+
+        This is NODES_DEFAULT, or more if node4, node5 and so on were started here by hand.
+        """
         count = NODES_DEFAULT
         while read_last_flags(self.data_dir / f"node{count + 1}"):
             count += 1
@@ -387,9 +420,9 @@ class LocalNodes:
 
     @contextmanager
     def locked(self, wait_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
-        """Lock out other managers, and reload the record.
+        """Lock out other managers, and read ``cluster.json`` again.
 
-        Raises ClusterBusyError if another manager is still at work after ``wait_s``.
+        Raises ClusterBusyError if another manager still holds the lock after ``wait_s``.
         """
         deadline = self._clock() + wait_s
         is_new = not self.data_dir.exists()
@@ -407,11 +440,12 @@ class LocalNodes:
                 yield
             finally:
                 if is_new and list(self.data_dir.iterdir()) == [lock]:
-                    lock.unlink()  # nothing was created
+                    # The directory was created only for the lock, so remove it again.
+                    lock.unlink()
                     self.data_dir.rmdir()
 
     def node(self, node_id: str) -> LocalNode:
-        """Raises ManagerError if there is no node of that name."""
+        """Return the node with this name. Raises ManagerError if there is none."""
         for node in self.nodes:
             if node.node_id == node_id:
                 return node
@@ -421,10 +455,14 @@ class LocalNodes:
     def server_arguments(
         self, node: LocalNode, *, bootstraps: bool = False, restore_from: Path | None = None
     ) -> list[str]:
-        """The server's arguments for this node. A bootstrapping node may start from a backup."""
-        # A bootstrapping node waits for the answers of all nodes in --join, and here the others
-        # start after it. Without --join a node asks the default ports. So it gets its own address,
-        # and so does a single node.
+        """Return the command-line arguments with which to start this node.
+
+        With ``bootstraps`` the node creates the cluster, from the backup ``restore_from`` if given.
+        """
+        # A bootstrapping node gets only its own address in --join. It would wait for every node
+        # listed there, but the others start after it. Omitting --join does not help, because the
+        # node would then ask the default ports. The only node of a cluster also gets its own
+        # address.
         others = [other for other in self.nodes if other != node and not bootstraps] or [node]
         join = ",".join(str(other.address) for other in others)
         shared = self._parse_shared_settings(node.flags)
@@ -444,15 +482,23 @@ class LocalNodes:
         ]
 
     def environment(self, node: LocalNode) -> dict[str, str]:
-        """The variables for this node's process."""
+        """Return the environment for this node's process.
+
+        SHARED_VARIABLE tells the node which of its flags are in ``cluster.json``, so that it leaves
+        them out of its own ``last-flags`` file.
+        """
         shared = {*map(flag_name, self._shared_args)}
-        if "--config" in shared:  # ``server_arguments`` may have derived these from that file
+        if "--config" in shared:
+            # ``server_arguments`` may have derived these two flags from the shared config file.
             shared |= {"--http-port", "--unix-socket"} - flags_set_by_variables(os.environ)
         shared -= {*map(flag_name, node._own_flags)}
         return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
 
     def _parse_shared_settings(self, node_flags: Sequence[str]) -> Settings:
-        """The settings of a node without flags of its own. Raises ConfigError."""
+        """Return a node's settings from ``node_flags`` and the flags that all nodes share.
+
+        Flags that the node keeps from its last start are not included. Raises ConfigError.
+        """
         variables = {name: os.environ[name] for name in _PER_NODE_VARIABLES if name in os.environ}
         overridden = flags_set_by_variables(variables)
         flags = [
@@ -463,7 +509,7 @@ class LocalNodes:
         return parse_settings([*node_flags, *flags], variables)
 
     def check_settings_known(self, nodes: Iterable[LocalNode]) -> None:
-        """Raises ManagerError unless these nodes can be started with the settings that they had."""
+        """Raise ManagerError if a node can't be started with the settings of its last start."""
         for node in nodes:
             if node._obstacle:
                 raise ManagerError(
@@ -473,7 +519,7 @@ class LocalNodes:
 
     @property
     def restore_directories(self) -> tuple[Path, Path]:
-        """The directories that a point-in-time restore needs: the nodes' data, and their backups."""
+        """The data directory and the backup directory, for a point-in-time restore."""
         flags = [
             f"--data-dir={self.data_dir / 'node1'}",
             *self._server_args,
@@ -484,7 +530,10 @@ class LocalNodes:
     # ---- Flags for all nodes ----
 
     def describe_shared_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
-        """A line with the flags that all nodes get, unless there are none and none were given."""
+        """Return a line of output that lists the flags which all nodes get.
+
+        Returns no line if there are no such flags, unless the user has given ``--``.
+        """
         own_names = [{*map(flag_name, node._own_flags)} for node in nodes]
         flags = [f for f in self._shared_args if not all(flag_name(f) in own for own in own_names)]
         if not flags and self._given_args is None:
@@ -492,7 +541,7 @@ class LocalNodes:
         return [f"Flags of all nodes: {format_flags(flags) or 'none'}"]
 
     def describe_own_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
-        """Lines that say what these nodes keep from their last start, and what they lose."""
+        """Return lines that list the flags which these nodes keep or lose from their last start."""
         names_by_text: dict[str, list[str]] = {}
         for node in nodes:
             kept = [flag for flag in node._own_flags if flag not in ROLE_FLAGS]
@@ -507,12 +556,15 @@ class LocalNodes:
         return [f"{', '.join(names)}: {text}" for text, names in names_by_text.items()]
 
     def describe_unused_password(self) -> list[str]:
-        """A warning if the caller may believe that KV_PASSWORD_FILE gives the nodes a password."""
+        """Return a warning if KV_PASSWORD_FILE is set, but a node has no password.
+
+        The user may believe that the variable protects the nodes, but it is only for logging in.
+        """
         path = os.environ.get("KV_PASSWORD_FILE")
         if not path or os.environ.get("KV_USER"):
             return []
         for node in self.nodes:
-            with suppress(ConfigError):  # the start of that node reports it
+            with suppress(ConfigError):  # Invalid settings are reported when that node starts.
                 flags = [*node.flags, *self._shared_args, *node._own_flags]
                 settings = parse_settings(flags, node_environment())
                 if not (settings.has_password or settings.acl_file):
@@ -524,7 +576,7 @@ class LocalNodes:
         return []
 
     def describe_unapplied_settings(self, running: Sequence[LocalNode]) -> list[str]:
-        """Lines that name the settings given now which these running nodes do not have."""
+        """Return warnings about new settings that these nodes ignore, as they already run."""
         variables = select_own_flags(flags_of_command((), node_environment()))
         names_by_flags: dict[str, list[str]] = {}
         for node in running:
@@ -540,7 +592,10 @@ class LocalNodes:
         ]
 
     def may_have_given_flags(self, node: LocalNode) -> bool:
-        """Whether this node was started by hand, and the caller may only be repeating its flags."""
+        """Return whether this node may already be running with the flags that the user gives now.
+
+        That is possible if the node was started by hand, so that ``cluster.json`` lacks its flags.
+        """
         start = self._find_last_start(node.node_id)
         if start.is_unrecorded and not start.is_known:
             return True
@@ -550,7 +605,11 @@ class LocalNodes:
         return bool(added) and all(flag in last or f"{flag_name(flag)}=" in last for flag in added)
 
     def check_flags(self, *, may_change: bool) -> None:
-        """Raises ConfigError for invalid flags, ManagerError if the running nodes have others."""
+        """Check the flags for all nodes. Raises ConfigError if they are invalid.
+
+        Raises ManagerError if they differ from the recorded flags and ``may_change`` is false, or
+        if they add ``--acl-file`` to an existing cluster.
+        """
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
                 f"the running nodes have other flags ({format_flags(self._recorded_args) or 'none'}). To give "
@@ -576,7 +635,8 @@ class LocalNodes:
     def add_missing_nodes(self) -> None:
         """Record new nodes until there are as many as the caller asked for."""
         count = self._count or 0
-        # A restored cluster has the nodes of the old one at least.
+        # Asking for fewer nodes than are recorded is an error, except in a restore, which simply
+        # keeps all nodes of the old cluster.
         self._check_record(0 < count < len(self.nodes) and not self.old_data_directory)
         lacks_witness = self._wants_witness and not any(node.witness for node in self.nodes)
         if lacks_witness and len(self.nodes) >= count:
@@ -592,7 +652,7 @@ class LocalNodes:
             self.record_node(self.new_node(node_id, witness=lacks_witness and is_last))
 
     def new_node(self, node_id: str, *, learner: bool = False, witness: bool = False) -> LocalNode:
-        """A node on the next free port after the base port. It is not recorded yet."""
+        """Return a new node on the first free port from the base port on, without recording it."""
         assert self._base_port is not None
         taken = {node.port for node in self.nodes}
         for port in itertools.count(self._base_port):
@@ -603,7 +663,10 @@ class LocalNodes:
         raise AssertionError("_node_of() refuses ports that are too high")
 
     def _node_of(self, node_id: str, record: NodeRecord) -> LocalNode:
-        """The node that this describes. Raises ConfigError if a server would refuse its settings."""
+        """Build the ``LocalNode`` for an entry of ``cluster.json``, and select the login for it.
+
+        Raises ConfigError if a server would refuse the node's settings.
+        """
         assert self._base_port is not None
         port, peer_port = record.port, record.port + PEER_PORT_OFFSET
         if peer_port > PORT_MAX:
@@ -611,9 +674,9 @@ class LocalNodes:
         given = {"node-id": node_id, "port": port, "peer-port": peer_port}
         flags = [f"--{name}={value}" for name, value in given.items()]
         settings = self._parse_shared_settings(flags)
-        # Use the login of these nodes, not of others that this process has asked before. Where no
-        # cluster was bootstrapped, use the caller's own, for nodes that this directory does not
-        # know.
+        # The login is global to the process, and may still be that of another cluster, so set it.
+        # If neither cluster.json nor given flags describe the nodes, they may have been started by
+        # hand with any password. Then use the login from the environment.
         is_ours = self.record is not None or bool(self._server_args)
         use_login(login_for(settings) if is_ours else Login.from_environment())
         directory = settings.data_dir
@@ -664,8 +727,12 @@ class LocalNodes:
         return find_last_start(directory, pid_file, log)
 
     def _find_start_to_repeat(self, node: LocalNode) -> LastStart:
-        """The node's last start, or for a new node what the other nodes' starts have in common."""
-        if node.in_memory:  # the directory of an earlier process means nothing
+        """Return the start whose flags this node should get again.
+
+        This is its own last start. A new node gets the flags that the other nodes have in common.
+        """
+        if node.in_memory:
+            # Files left by an earlier in-memory process don't count, so only a running one is read.
             return inspect_running_node(node.directory, node.pid_file) or LastStart([])
         start = self._find_last_start(node.node_id)
         if start.flags is None and not node.holds_data():
@@ -673,7 +740,10 @@ class LocalNodes:
         return start
 
     def _explain_doubt(self, start: LastStart, own: Sequence[str]) -> str:
-        """Why the node may have had other settings than the shared and these ``own`` flags, or ""."""
+        """Return why the flags of the node's last start are uncertain, or "" if they are known.
+
+        ``own`` are the flags that the node would keep in addition to those that all nodes share.
+        """
         is_unstated = self._given_args is None
         if (start.flags is None or SHARED in start.flags) and self.record is None and is_unstated:
             return (
@@ -697,7 +767,10 @@ class LocalNodes:
         return ""
 
     def _with_own_flags(self, node: LocalNode, shared: Settings) -> LocalNode:
-        """The node with its own flags beside the ``shared`` settings, or with its obstacle."""
+        """Return the node with the flags that it keeps from its last start, on top of ``shared``.
+
+        If that start can't be repeated, the result has the reason in ``_obstacle``.
+        """
         start, environ = self._find_start_to_repeat(node), node_environment()
         last = [flag for flag in start.flags or () if flag != f"--port={node.port}"]
         if DIRECTIVES in last:
@@ -742,7 +815,11 @@ class LocalNodes:
         return _with_page(node, settings)
 
     def _find_dropped_flags(self, last: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
-        """Those of the recorded flags and of a node's ``last`` ones that its next start lacks."""
+        """Return the flags that a node had at its last start, but will not have at its next one.
+
+        ``last`` are the flags that the node itself recorded, and ``own`` those of them that it
+        keeps.
+        """
         had = {flag_name(flag): flag for flag in (*self._recorded_args, *select_own_flags(last))}
         environ = node_environment()
         remaining = {*self._shared_args, *own, *flags_of_command((), environ)}
@@ -753,13 +830,17 @@ class LocalNodes:
     # ---- Changes of the record ----
 
     def record_node(self, node: LocalNode) -> None:
-        """Record the node, in place of an older one of that name."""
+        """Add the node to ``cluster.json``, replacing any node of the same name."""
         self._save({**self._node_records(), node.node_id: NodeRecord.of(node)})
 
     def unrecord_node(self, node: LocalNode, why: str) -> Path | None:
-        """Take the node off the record; the new path of its directory, which is kept."""
+        """Remove the node from ``cluster.json``, and rename its directory.
+
+        Returns the directory's new path, or None if there was no directory.
+        """
         node.clean_up()
-        # First: a recorded node without data would join again.
+        # Update the file first. After a crash in between, a node that is still listed but has no
+        # directory would be started, and would join the cluster again.
         self._save({name: at for name, at in self._node_records().items() if name != node.node_id})
         return node.move_aside(why)
 
@@ -774,7 +855,10 @@ class LocalNodes:
                 _remove_empty_directories(aside)
 
     def adopt(self) -> None:
-        """Record the nodes that were started by hand, unless there is a record. Raises ManagerError."""
+        """Create ``cluster.json`` for nodes that were started by hand, unless it exists.
+
+        Raises ManagerError if their settings are not known, or if they don't form one cluster.
+        """
         if self.record is None:
             nodes = tuple(node for node in self.nodes if node.cluster_id())
             self.check_settings_known(nodes)
@@ -787,7 +871,7 @@ class LocalNodes:
             self.record_cluster(ids.pop())
 
     def record_flags(self) -> None:
-        """Record the flags for all nodes, which later starts repeat."""
+        """Save the flags that all nodes share in ``cluster.json``, so later starts repeat them."""
         if self.record is not None and self.record.server_args != self._server_args:
             self.record = replace(self.record, server_args=self._server_args)
             self.record.save(self.record_path)
@@ -796,14 +880,14 @@ class LocalNodes:
 
     @property
     def old_data_directory(self) -> Path | None:
-        """Where the old data is, or goes, while a restore has not bootstrapped its cluster."""
+        """The directory that holds the old data during an unfinished restore, or None."""
         return self.data_dir / self.record.aside if self.record and self.record.aside else None
 
     def move_all_aside(self) -> None:
         """Move the old data aside for a restore. Raises ManagerError if a directory is in use.
 
-        The record is written first: from then on ``roll_back_restore`` undoes this, wherever it was
-        interrupted.
+        The restore is noted in ``cluster.json`` before any data moves. So ``roll_back_restore`` can
+        undo this call, wherever it was interrupted.
         """
         assert self._base_port is not None
         aside = _timestamped_path(self.data_dir / "before-restore")
@@ -817,15 +901,22 @@ class LocalNodes:
         for node in self.nodes:
             node.clean_up()
             node.check_unused()
-        # Not ``node.directory``: nodes in memory may have data from before on disk.
+        # Don't use ``node.directory``. For an in-memory node it is elsewhere, but that node may
+        # still have data on disk from an earlier run.
         for directory in (self.data_dir / node.node_id for node in self.nodes):
-            directory.mkdir(exist_ok=True)  # so one that is here later is new
+            # Move an empty directory if the node has none. Its presence in ``aside`` shows that any
+            # directory later found at the old path was made by the restore.
+            directory.mkdir(exist_ok=True)
             directory.rename(aside / directory.name)
         sync_directory(aside)
         sync_directory(self.data_dir)
 
     def roll_back_restore(self) -> None:
-        """Undo ``move_all_aside``, as no new cluster was bootstrapped. The record goes last."""
+        """Undo ``move_all_aside``, after a restore that did not bootstrap its cluster.
+
+        ``cluster.json`` is put back last, so an interrupted rollback is repeated by the next
+        manager.
+        """
         assert self.old_data_directory is not None
         aside = self.old_data_directory
         aside.mkdir(exist_ok=True)
@@ -834,10 +925,10 @@ class LocalNodes:
             directory = self.data_dir / node.node_id
             if (kept := aside / node.node_id).exists():
                 if directory.exists():
-                    shutil.rmtree(directory)  # of a node that was about to bootstrap the cluster
+                    shutil.rmtree(directory)  # It holds only the unfinished restore.
                 kept.rename(directory)
                 with suppress(OSError):
-                    directory.rmdir()  # there was none
+                    directory.rmdir()  # Remove it if it is only an empty placeholder.
         sync_directory(aside)
         sync_directory(self.data_dir)
         if (old := aside / RECORD_NAME).exists():
@@ -863,8 +954,10 @@ class LocalNodes:
 
     def _save(self, records: Mapping[str, NodeRecord]) -> None:
         assert self.record is not None
-        self._count = None  # from now on the record says how many nodes there are
-        # The first node bootstraps the cluster after a restore, which a witness can't.
+        # The caller's --nodes no longer applies, because nodes have been added or removed.
+        self._count = None
+        # Sort the witness last. A restore bootstraps the cluster on the first node, which must be
+        # able to hold data.
         in_order = dict(sorted(records.items(), key=lambda item: (item[1].witness, item[1].port)))
         self.record = replace(self.record, nodes=in_order)
         self.record.save(self.record_path)

@@ -1,16 +1,25 @@
 """``ClusterManager``: starts, monitors, changes and stops the nodes of this host.
 
-Rule 1: a cluster is bootstrapped once. ``--primary`` is given to node1 only while no cluster is
-recorded in the data directory and no node directory holds data. A node that has lost its directory
-joins again; it never bootstraps a second cluster.
-Rule 2: the nodes outlive the manager. When a start fails, only what it has started for a new
-cluster is stopped.
-Rule 3: a restore is complete when its first node has bootstrapped the new cluster. If it stops
-before that, for any reason, the old data comes back. No node starts in between.
-Rule 4: a node is started with the settings that it had, whoever gave them, or not at all.
+Rule 1: a cluster is bootstrapped only once. The first node gets ``--primary`` only if no node runs,
+no node directory holds data, and ``cluster.json`` records no cluster. So a node that has lost its
+directory joins again, and never bootstraps a second cluster. A restore, and a start of an in-memory
+cluster whose nodes have all stopped, bootstrap a new cluster on purpose.
 
-Files in the data directory: ``node1/`` (the node's own), ``node1.log`` (its output), ``node1.pid``
-(from the start of its process until an orderly stop), ``cluster.json``, ``cluster.lock``.
+Rule 2: the nodes keep running after the manager exits. If the first start of a new cluster fails,
+all its nodes are stopped again. If a later start fails, only the failed node is stopped.
+
+Rule 3: a restore is complete once its first node has bootstrapped the new cluster. If the restore
+ends before that, the old data is moved back: at once, or by the next manager if this one was
+killed. Until then, only the restoring node can start.
+
+Rule 4: a node starts with the settings of its last start, even if that was by hand, unless the
+caller changes them. If those settings are not known, the manager refuses to start the node.
+
+The data directory holds ``cluster.json``, ``cluster.lock``, and for each node:
+
+    node1/       the node's data
+    node1.log    its output
+    node1.pid    exists from the start of its process until an orderly stop
 """
 
 from __future__ import annotations
@@ -63,15 +72,18 @@ from raft.util.aliases import alias_members
 
 BASE_PORT_DEFAULT: Final = 6379
 SERVER_SCRIPT: Final = Path(__file__).resolve().parents[2] / "kv_store_server.py"
-STOP_TIMEOUT_S: Final = 10.0  # as long as Docker waits before it kills
+STOP_TIMEOUT_S: Final = 10.0  # as long as Docker waits between SIGTERM and SIGKILL
 ROLLBACK_TIMEOUT_S: Final = 10.0
-# A restarted node has caught up when it applies all that is committed within this time.
+# A restarted node catches up in rounds. In each round it applies the entries that were committed
+# when the round began. It has caught up once a round takes no longer than this.
 CATCH_UP_ROUND_S: Final = 0.5
 CATCH_UP_ROUNDS_MAX: Final = 10  # as in the Raft thesis, 4.2.1
-RESTORED_NAME: Final = "restored.partial"  # of a point-in-time restore, until its cluster exists
+# The temporary backup file that a point-in-time restore writes, and bootstraps its cluster from.
+RESTORED_NAME: Final = "restored.partial"
 NOT_RUNNING: Final = "The cluster is not running."
 BY_OTHER_MEANS: Final = "A node that systemd or Docker runs is stopped and started there; a primary hands over by itself"
-OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux
+# By default, Linux assigns the ports from this one upwards to outgoing connections.
+OUTGOING_PORTS_FROM: Final = 32768
 
 
 class NodeError(ManagerError):
@@ -90,15 +102,19 @@ class NodeRemovedError(NodeError):
 
 
 class ClusterManager(ClusterOperator):
-    """Manages the cluster of one data directory. Not thread-safe; a lock keeps other managers out.
+    """Manages the cluster in one data directory.
 
-    ``nodes`` and ``base_port`` say how to bootstrap the cluster. Later the record says what there
-    is, and ``start`` adds nodes if there are fewer than ``nodes``. ``base_port=None`` takes free
-    ports. With ``witness`` the last new node is a witness. ``server_args`` go to every node. Raises
-    ConfigError if the nodes would refuse their settings.
+    It is not thread-safe. A file lock keeps other managers out while it changes something.
 
-    ``start_timeout_s`` is the time that a node may go without progress. A node that is told to stop
-    is killed after ``stop_timeout_s``. By default it gets longer if it is still working.
+    ``nodes`` and ``base_port`` describe a new cluster; ``base_port=None`` picks free ports. An
+    existing cluster is described by its ``cluster.json``, and ``start`` adds nodes if it has fewer
+    than ``nodes``. With ``witness``, the last new node is a witness, which votes but holds no data.
+    ``server_args`` are passed to every node. Raises ConfigError if the nodes would refuse their
+    settings.
+
+    ``start_timeout_s`` is how long a starting node may go without progress. A node that is told to
+    stop is killed after ``stop_timeout_s``. If that is None, the timeout is STOP_TIMEOUT_S, and is
+    extended while the node is still using the CPU.
     """
 
     def __init__(
@@ -145,7 +161,10 @@ class ClusterManager(ClusterOperator):
         return self._local.record is not None
 
     def _has_cluster(self) -> bool:
-        """Whether a cluster is recorded here, or nodes that were started by hand have its data."""
+        """Return whether ``cluster.json`` exists here, or a node's directory belongs to a cluster.
+
+        Nodes that were started by hand have a cluster, but no ``cluster.json``.
+        """
         self._local.load()
         return self.is_founded or any(node.cluster_id() for node in self.nodes)
 
@@ -160,11 +179,12 @@ class ClusterManager(ClusterOperator):
         return self._local.node(node_id)
 
     def status(self) -> ClusterStatus:
-        """The cluster as it is now, with its members on other hosts."""
+        """Return the current status of the cluster, including its members on other hosts."""
         self._local.load()
         status = self._status_locked()
         if not self.is_founded and any(node.cluster_id for node in status.nodes):
-            # This manager's nodes are only the default ones then, which need not exist.
+            # Without cluster.json, ``self.nodes`` is only a guess (node1 to node3 by default).
+            # Leave out the nodes that show no sign of existing.
             members = {
                 name for node in status.nodes for name in (*node.unreachable, *node.links_up)
             }
@@ -173,16 +193,19 @@ class ClusterManager(ClusterOperator):
         return replace(status, stranger=self._describe_foreign_cluster(status))
 
     def _describe_foreign_cluster(self, status: ClusterStatus) -> str:
-        """Which other cluster has a port of this one, and where it is; "" if none has."""
+        """Describe another cluster whose node answers on one of our ports, or return ""."""
         record = self._local.record
         for node in status.nodes:
             is_ours = record is not None and record.cluster_id == node.cluster_id
-            # A node that does not answer has no role, and the cluster id of its directory.
+            # Require a role, which proves that the node has answered. A silent node can have a
+            # cluster id too, because ``inspect`` reads it from the node's directory.
             if node.managed and node.role and node.cluster_id and node.pid is None and not is_ours:
                 here = "" if record else f"There is no cluster in {self.data_dir.absolute()}. "
                 where = data_dir_of_port_owner(node.port)
                 if not record and (where is None or where.parent == self.data_dir.resolve()):
-                    here = "This tool has started no cluster here. "  # the data may well be here
+                    # The other cluster's data may be in our directory, if it was started by hand.
+                    # So don't claim that there is no cluster here.
+                    here = "This tool has started no cluster here. "
                 if where and (where.parent / RECORD_NAME).exists():
                     where = where.parent
                 its = f"with its data in {where}" if where else f"served by {port_owner(node.port)}"
@@ -190,7 +213,7 @@ class ClusterManager(ClusterOperator):
         return ""
 
     def _status_locked(self) -> ClusterStatus:
-        """The status, without reloading the record."""
+        """Return the cluster's status, without reading ``cluster.json`` again."""
         with ThreadPoolExecutor(len(self.nodes), thread_name_prefix="ask") as pool:
             seen = list(pool.map(self._processes.inspect, self.nodes))
         return collect_status(seen, self._local.record.cluster_id if self._local.record else None)
@@ -198,10 +221,10 @@ class ClusterManager(ClusterOperator):
     # ---- Start ----
 
     def start(self, report: Report = print, progress: Report = silent) -> None:
-        """Start the nodes that do not run, and wait until all nodes are ready.
+        """Start the nodes that are not running, and wait until all nodes are ready.
 
-        Raises ManagerError with the reason. Then a new cluster is stopped again; of a cluster that
-        has data only the node that failed is stopped.
+        Raises ManagerError if that fails. If the cluster is new, all its nodes are then stopped
+        again. If it already had data, only the node that failed is stopped.
         """
         with self._locked(report):
             self._check_no_other_data()
@@ -209,7 +232,7 @@ class ClusterManager(ClusterOperator):
 
     @contextmanager
     def _locked(self, report: Report) -> Iterator[None]:
-        """Lock out other managers, and first resolve an interrupted restore."""
+        """Lock out other managers, and complete or undo a restore that was interrupted."""
         with self._local.locked():
             self._resolve_interrupted_restore(report)
             yield
@@ -238,7 +261,8 @@ class ClusterManager(ClusterOperator):
         if not missing:
             self._confirm_running(deadline, report, progress)
             return
-        # A first record speaks for the running nodes too.
+        # If there is no cluster.json yet, this start creates it. The flags in it will apply to the
+        # running nodes too, so their settings must be known as well.
         self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
         report(self._describe_start(len(missing)))
         _report_each(self._local.describe_own_flags(missing), report)
@@ -279,17 +303,17 @@ class ClusterManager(ClusterOperator):
         self._report_flags(report)
 
     def _confirm_running(self, deadline: Deadline, report: Report, progress: Report) -> None:
-        """End a start that has found all nodes running, once they are ready."""
+        """Wait until the nodes, which are all running already, are ready, and report that."""
         self._await_ready(self.nodes, deadline, progress)
         runs = f"{pluralize(len(self.nodes), 'node')}, primary {self.status().primary}"
         report(f"The cluster is already running ({runs}).")
 
     def _describe_settings(self, node: LocalNode) -> list[str]:
-        """Lines that name all the flags with which one node is about to start."""
+        """Return lines of output that list all the flags with which this node is about to start."""
         return [*self._local.describe_shared_flags([node]), *self._local.describe_own_flags([node])]
 
     def _report_flags(self, report: Report) -> None:
-        """Report the flags of all nodes, with warnings and the URL of the status page."""
+        """Report the flags that all nodes share, any warnings, and the URL of the status page."""
         _report_each(self._local.describe_shared_flags(self.nodes), report)
         _report_each(self._local.describe_unused_password(), report)
         if self.nodes[0].in_memory and (warning := logout_data_loss_warning(os.getuid())):
@@ -312,7 +336,10 @@ class ClusterManager(ClusterOperator):
         return self._processes.start(node, command, self._local.environment(node))
 
     def _await_primary_if_quorum(self, deadline: Deadline, progress: Report) -> bool:
-        """Whether the nodes that run elect a primary, if there are enough of them."""
+        """Wait until the running nodes have elected a primary, and return whether they have.
+
+        Returns False at once if no majority of the nodes is running.
+        """
         while not (status := self._status_locked()).healthy:
             deadline.extend_on_progress(status)
             running = sum(bool(self._processes.find(node)) for node in self.nodes)
@@ -323,7 +350,7 @@ class ClusterManager(ClusterOperator):
         return True
 
     def _check_data_will_be_served(self) -> None:
-        """Raises ManagerError if the nodes would not serve the data that is here."""
+        """Raise ManagerError if the nodes' data would be ignored, or belongs to another cluster."""
         if any(node.would_ignore_disk_data() for node in self.nodes):
             raise ManagerError(
                 f"the cluster in {self.data_dir} has its data on disk, and --in-memory would start it "
@@ -341,7 +368,10 @@ class ClusterManager(ClusterOperator):
             )
 
     def _check_no_other_data(self) -> None:
-        """Raises ManagerError if a first start would create an empty cluster beside other nodes' data."""
+        """Raise ManagerError if a first start would create an empty cluster beside existing data.
+
+        That data belongs to stopped nodes whose names differ from those that the manager uses.
+        """
         is_first_start = self._local.record is None and not any(
             node.in_memory or node.holds_data() for node in self.nodes
         )
@@ -353,7 +383,10 @@ class ClusterManager(ClusterOperator):
             )
 
     def _check_may_start(self, missing: Sequence[LocalNode]) -> bool:
-        """Whether node1 bootstraps the cluster. Raises ManagerError if a start is bound to fail."""
+        """Return whether this start bootstraps a new cluster.
+
+        Raises ManagerError if the start is bound to fail, for example because a port is in use.
+        """
         self._check_data_will_be_served()
         for node in missing:
             for port, users in ((node.port, "clients"), (node.peer_port, "peers")):
@@ -380,7 +413,8 @@ class ClusterManager(ClusterOperator):
             n.holds_data() for n in self.nodes
         )
         record = self._local.record
-        # What was in memory is gone after a stop, and nobody expects otherwise.
+        # Empty directories mean lost data only if the cluster was on disk. An in-memory cluster is
+        # expected to be empty after a stop, and is simply bootstrapped again.
         was_on_disk = record is not None and "--in-memory" not in record.server_args
         if (
             was_on_disk
@@ -397,11 +431,11 @@ class ClusterManager(ClusterOperator):
     # ---- Waiting for nodes ----
 
     def _await_bootstrap(self, node: LocalNode, deadline: Deadline, progress: Report) -> None:
-        """Wait until the first node has bootstrapped the cluster, and record the cluster."""
+        """Wait until the first node has bootstrapped the cluster, and write ``cluster.json``."""
         while not (row := self._processes.inspect(node)).cluster_id:
             self._check_alive((node,))
             step = ""
-            if row.loading is not None:  # It is starting, or it loads the backup of a restore.
+            if row.loading is not None:  # It is starting, or loading the backup to restore.
                 step = deadline.extend_on_step(
                     node.node_id, StepProgress(Step.LOADING, row.loading)
                 )
@@ -411,7 +445,11 @@ class ClusterManager(ClusterOperator):
         self._local.record_cluster(row.cluster_id)
 
     def _await_all(self, report: Report, deadline: Deadline, progress: Report) -> None:
-        """Wait until all nodes are ready. Forget those that turn out to have been removed."""
+        """Wait until all nodes are ready, and record the cluster in ``cluster.json``.
+
+        A node that turns out to have been removed from the cluster is stopped, and is dropped from
+        that file.
+        """
         while True:
             try:
                 status = self._await_ready(self.nodes, deadline, progress)
@@ -425,7 +463,10 @@ class ClusterManager(ClusterOperator):
     def _await_ready(
         self, nodes: Sequence[LocalNode], deadline: Deadline, progress: Report
     ) -> ClusterStatus:
-        """``await_ready`` for these nodes, which fails when one exits."""
+        """Wait until these nodes are ready.
+
+        Raises NodeError as soon as one of them exits, or proves not to be a member of this cluster.
+        """
 
         def check(status: ClusterStatus) -> None:
             self._check_alive(nodes)
@@ -458,7 +499,8 @@ class ClusterManager(ClusterOperator):
                     f"{node.directory} comes from another cluster. Move it away, and "
                     f"{node.node_id} joins this one as a new member",
                 )
-            # Believe only a majority: a deposed primary may not know the newest members.
+            # Trust the list of members only if a majority follows the primary. A deposed primary
+            # may not know the newest members, which would then seem to have been removed.
             if status.healthy and status.node(node.node_id).removed:
                 raise NodeRemovedError(node)
 
@@ -471,39 +513,41 @@ class ClusterManager(ClusterOperator):
     # ---- Stop and restart ----
 
     def stop(self, report: Report = print) -> bool:
-        """Stop the nodes that run, the primary last. False if no node ran.
+        """Stop the running nodes, the primary last. Return False if no node was running.
 
-        In that case ``running_elsewhere`` may say why.
+        After False, ``running_elsewhere`` can find nodes that use another data directory.
         """
         if not self.data_dir.is_dir():
-            report(NOT_RUNNING)  # without making the directory for a lock
+            # Return before taking the lock, because that would create the data directory.
+            report(NOT_RUNNING)
             return False
         with self._local.locked():
             ran = any(self._processes.find(node) for node in self.nodes)
             if not ran:
                 report(NOT_RUNNING)
             else:
-                # With the primary last, no election is held among nodes that are about to stop.
+                # Stop the primary last, so that nodes which are about to stop hold no election.
                 primary = self._status_locked().primary
                 self._processes.terminate([n for n in self.nodes if n.node_id != primary], report)
                 self._processes.terminate([n for n in self.nodes if n.node_id == primary], report)
                 report("Cluster stopped.")
             for node in self.nodes:
-                node.clean_up()  # also after nodes that died long ago
+                # This also removes the pid files of nodes that died before this call.
+                node.clean_up()
             return ran
 
     def running_elsewhere(self) -> list[str]:
-        """Describe other processes that use this cluster's ports, or look like its nodes."""
+        """Describe other processes that use this cluster's ports, or run the server script."""
         taken = [node.port for node in self.nodes if not is_port_free(node.listen_host, node.port)]
         if taken or self.is_founded:
             return [f"port {port} is in use by {port_owner(port)}" for port in taken]
         return self._processes.running_script(self.server_script)
 
     def restart(self, report: Report = print, progress: Report = silent) -> None:
-        """Restart one node after the other, the primary last, while the rest goes on serving.
+        """Do a rolling restart: one node at a time, the primary last, while the others serve.
 
-        Raises ManagerError if a node does not come back, or if there would be no majority without
-        the next one. Then the others are left as they are.
+        Raises ManagerError if a node does not come back, or if stopping the next node would leave
+        no majority. The remaining nodes are then not restarted.
         """
         self.check_founded()
         with self._locked(report):
@@ -532,7 +576,7 @@ class ClusterManager(ClusterOperator):
             self._report_flags(report)
 
     def _next_to_restart(self, left: Sequence[LocalNode]) -> LocalNode:
-        """First the nodes that are down, then those that run, and the present primary last."""
+        """Choose the next node to restart: nodes that are down come first, and the primary last."""
         primary = self._status_locked().primary
         return min(
             left, key=lambda node: (node.node_id == primary, bool(self._processes.find(node)))
@@ -559,10 +603,11 @@ class ClusterManager(ClusterOperator):
         try:
             self._processes.terminate([node], silent)
         finally:
-            self._spawn(node)  # also after a Ctrl-C: nobody asked for the node to stay down
+            # Start it even after a Ctrl-C, because the user did not ask for it to stay down.
+            self._spawn(node)
 
     def _await_caught_up(self, node: LocalNode, progress: Report) -> None:
-        """Wait until the node is ready, and has also applied what was committed meanwhile."""
+        """Wait until the node is ready, and has also applied the writes committed meanwhile."""
         for _ in range(CATCH_UP_ROUNDS_MAX):
             began_s = self._clock()
             self._await_ready([node], self._deadline(), progress)
@@ -579,13 +624,15 @@ class ClusterManager(ClusterOperator):
         *,
         force: bool = False,
     ) -> None:
-        """Stop one node; a primary hands over first. The monitor leaves the node down.
+        """Stop one node. The monitor will not restart it.
 
-        Raises ManagerError if the cluster would lose its majority, unless ``force`` is set.
+        A primary first transfers its leadership. Raises ManagerError if the cluster would lose its
+        majority. ``force`` skips both the transfer and this check.
         """
         with self._locked_node(node_id, report) as node:
             if not self._processes.find(node):
-                node.clean_up()  # if it has died, so that no monitor restarts it
+                # If the node has crashed, its pid file remains, and a monitor would restart it.
+                node.clean_up()
                 report(f"{node_id} is stopped already.")
                 return
             if not force:
@@ -615,7 +662,11 @@ class ClusterManager(ClusterOperator):
         *,
         force: bool = False,
     ) -> None:
-        """``stop_one`` and ``start_one``, without a gap in which the node could stay down."""
+        """Stop one node and start it again, like ``stop_one`` followed by ``start_one``.
+
+        Unlike those two calls, this checks beforehand that the node can start, and starts it even
+        if the stop is interrupted.
+        """
         with self._locked_node(node_id, report) as node:
             self._local.check_flags(may_change=False)
             self._check_may_rejoin(node)
@@ -628,7 +679,11 @@ class ClusterManager(ClusterOperator):
 
     @contextmanager
     def _locked_node(self, node_id: str, report: Report) -> Iterator[LocalNode]:
-        """Lock out other managers. Raises ManagerError unless this one manages the named node."""
+        """Lock out other managers, and yield the node with this name.
+
+        Raises ManagerError if the node does not belong to this data directory, or if another
+        process has its port.
+        """
         if not self._has_cluster():
             raise ManagerError(
                 f"there is no cluster in {self.data_dir}/, so no {node_id} either. Give the --data-dir "
@@ -650,13 +705,17 @@ class ClusterManager(ClusterOperator):
             yield node
 
     def _prepare_stop(self, node: LocalNode, verb: str, report: Report, progress: Report) -> None:
-        """Let a primary hand over. Raises ManagerError if the majority may depend on the node."""
+        """Prepare for stopping a node: if it is the primary, transfer its leadership.
+
+        Raises ManagerError if the cluster may lose its majority without the node.
+        """
         if node.learner:
             return
         status = self._await_election(self._status_locked)
         if status.healthy:
             reason = quorum_risk(status, node.node_id, voters=status.voters)
-        else:  # without a majority there is none to lose
+        else:
+            # If the majority is lost already, stopping this node does no further harm.
             reason = "" if status.has_lost_majority else status.outage_reason
         if reason:
             raise ManagerError(
@@ -667,7 +726,11 @@ class ClusterManager(ClusterOperator):
             self._transfer_leadership(node.node_id, None, report, progress)
 
     def _check_may_rejoin(self, node: LocalNode) -> None:
-        """Raises ManagerError if the node would lose settings, or find no cluster after its start."""
+        """Raise ManagerError if the node can't be started again as a member of its cluster.
+
+        This is the case if its settings are not known, if its data would not be used, or if it has
+        no data and no other node runs here that it could join.
+        """
         self._local.check_settings_known([node])
         self._check_data_will_be_served()
         others_run = any(self._processes.find(other) for other in self.nodes if other != node)
@@ -678,12 +741,17 @@ class ClusterManager(ClusterOperator):
             )
 
     def _await_rejoined(self, node: LocalNode, report: Report, progress: Report) -> None:
-        """Wait until a started node has caught up, or only until it answers if too few nodes run."""
+        """Wait until a node that was just started has caught up.
+
+        Without a majority it can't catch up, so then only wait until it answers.
+        """
         deadline = self._deadline()
         while True:
             status = self._status_locked()
             row = status.node(node.node_id)
-            if row.role or not row.problem:  # a witness that lacks our user shows no role
+            # A witness may refuse our login, because it does not store the cluster's users. It then
+            # reports no role, but that is not counted as a problem.
+            if row.role or not row.problem:
                 break
             self._check_alive([node])
             deadline.extend_on_progress(status)
@@ -694,7 +762,7 @@ class ClusterManager(ClusterOperator):
         report(f"{node.node_id} is running; {self._describe_service()}.")
 
     def _describe_service(self) -> str:
-        """Whether the cluster serves, and how many more failures it tolerates."""
+        """Return a phrase that says how many failures are tolerated, or why there is an outage."""
         status = self._await_election(self._status_locked)
         if status.healthy:
             return status.tolerance_text
@@ -705,7 +773,7 @@ class ClusterManager(ClusterOperator):
     def failover(
         self, to: str | None = None, report: Report = print, progress: Report = silent
     ) -> None:
-        """Make ``to`` the primary, or without a name the voter that is most up to date."""
+        """Transfer leadership to the node ``to``, or by default to the most up-to-date voter."""
         with self._local.locked():
             super().failover(to, report, progress)
 
@@ -720,8 +788,9 @@ class ClusterManager(ClusterOperator):
     ) -> None:
         """Start one more node, on the next free port, and wait until it is a voter.
 
-        With ``learner`` it never votes: then wait until it has caught up. A ``witness`` has no
-        data. On failure, removes the node again and raises ManagerError.
+        With ``learner`` the node never votes, so only wait until it has caught up. With ``witness``
+        it votes but holds no data. On failure, the node is removed again and ManagerError is
+        raised.
         """
         self.check_founded()
         with self._locked(report):
@@ -736,7 +805,8 @@ class ClusterManager(ClusterOperator):
             if witness:
                 _check_can_add_witness(status)
             for node in self.nodes:
-                if node.node_id == node_id:  # it was removed, but is still in our record
+                # A node of this name is no longer a member, but cluster.json still lists it.
+                if node.node_id == node_id:
                     report(self._retire_node(node))
             node = self._local.new_node(node_id, learner=learner, witness=witness)
             self._local.check_settings_known([node])
@@ -791,7 +861,9 @@ class ClusterManager(ClusterOperator):
 
     def _start_new_member(self, node: LocalNode, report: Report, progress: Report) -> None:
         """Start a new member, and wait until it is ready."""
-        self._local.record_node(node)  # first: an unrecorded process would be forgotten
+        # Record the node before starting it. If this manager died in between, no later manager
+        # would know of the process.
+        self._local.record_node(node)
         report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
         _report_each(self._describe_settings(node), report)
         self._spawn(node)
@@ -805,7 +877,7 @@ class ClusterManager(ClusterOperator):
         try:
             self._remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
         except ManagerError as error:
-            # Leave its process alone: it may have its vote already, and be needed for a majority.
+            # Keep the node running. It may be a voter already, and the majority may depend on it.
             report(
                 f"{node_id} can't be removed again now ({error}). Use {cluster_command('remove')} later."
             )
@@ -813,14 +885,17 @@ class ClusterManager(ClusterOperator):
     def _remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
-        """Remove the member, and the node if it is ours, unless that was done before."""
+        """Remove the member if it still is one. If it is a local node, also stop and forget it."""
         super()._remove_member(node_id, report, progress, within_s)
         for node in self.nodes:
             if node.node_id == node_id:
                 report(self._retire_node(node))
 
     def _retire_node(self, node: LocalNode) -> str:
-        """Stop a removed node and take it off the record. Returns where its data is now, as text."""
+        """Stop a node that was removed from the cluster, and drop it from ``cluster.json``.
+
+        Returns a sentence that tells the user where the node's data has been moved.
+        """
         self._processes.terminate([node], silent)
         aside = self._local.unrecord_node(node, "removed")
         kept = f"its data is kept in {aside}" if aside else "it had no data on disk"
@@ -837,11 +912,13 @@ class ClusterManager(ClusterOperator):
     ) -> None:
         """Bootstrap a new cluster from a backup.
 
-        Raises ManagerError if an old cluster has data here; with ``force`` that is set aside.
+        Raises ManagerError if an old cluster has data here. With ``force``, the old data is moved
+        to a subdirectory instead.
         """
         progress("checking the backup")
-        # The first node checks the rows as it loads them. They are checked here too only if somebody
-        # would otherwise stop a cluster, or set its data aside, for a backup that can't be loaded.
+        # A full verification is slow, and the first node does one anyway as it loads the backup. So
+        # verify only the checksum, unless there is old data. The user should not have to stop a
+        # cluster and move its data aside only to learn that the backup can't be loaded.
         if any(node.holds_data() or node.would_ignore_disk_data() for node in self.nodes):
             found = backups.verify(path, progress)
         else:
@@ -862,15 +939,19 @@ class ClusterManager(ClusterOperator):
             report(f"Cluster {self._local.record.cluster_id} has {found}.")
 
     def _resolve_interrupted_restore(self, report: Report, *, is_repeated: bool = False) -> None:
-        """After an interrupted restore, keep its cluster if it was bootstrapped, else the old one.
+        """Complete or undo a restore that was interrupted, if there is one.
 
-        Raises ManagerError if there is neither, unless the restore is repeated anyway.
+        If the restore had bootstrapped its new cluster, keep that cluster. Otherwise move the old
+        data back. Raises ManagerError if there is no old data either, so that an empty cluster is
+        not started by mistake. ``is_repeated`` suppresses that error, and is set by ``restore``
+        itself.
         """
         if self._local.old_data_directory is None:
             return
         first_node = self.nodes[0]
         if not self._restored_cluster_id():
-            # It may be about to bootstrap the cluster.
+            # The first node may still be loading the backup. Stop it, so that it can't bootstrap
+            # the cluster after the check below.
             self._processes.terminate([first_node], silent)
         if not is_repeated:
             (self.data_dir / RESTORED_NAME).unlink(missing_ok=True)
@@ -894,11 +975,12 @@ class ClusterManager(ClusterOperator):
             )
 
     def _restored_cluster_id(self) -> str | None:
-        """The id of the cluster that a restore has bootstrapped but not recorded, if any."""
+        """Return the id of the cluster that an interrupted restore has bootstrapped, if any."""
         first_node, aside = self.nodes[0], self._local.old_data_directory
         if aside is None or (aside.exists() and not (aside / first_node.node_id).exists()):
-            return None  # what is in its place is the old data
-        # Read the disk rather than ask: a node that hangs would seem to have bootstrapped nothing.
+            return None  # The node's directory was not moved aside, so it holds the old data.
+        # Read the id from the disk instead of asking the node. A hung node would not answer, and
+        # would seem not to have bootstrapped a cluster.
         is_there = not first_node.in_memory or self._processes.find(first_node)
         return replace(first_node, in_memory=False).cluster_id() if is_there else None
 
@@ -912,11 +994,11 @@ class ClusterManager(ClusterOperator):
     ) -> None:
         """Bootstrap a new cluster with the state at time ``at`` (point-in-time recovery).
 
-        ``places`` are the directories with the nodes' data and backups; by default, this cluster's
-        own.
+        ``places`` are the directories that hold the nodes' data and backups. The default is this
+        cluster's data directory and backup directory.
         """
         past = PointInTimeRestore(places or self._local.restore_directories, at, report, progress)
-        self._check_may_restore(force)  # before it is made, which may take long
+        self._check_may_restore(force)  # Fail early, because writing the backup may take long.
         self.data_dir.mkdir(parents=True, exist_ok=True)
         path = self.data_dir / RESTORED_NAME
         try:
@@ -925,7 +1007,7 @@ class ClusterManager(ClusterOperator):
         finally:
             path.unlink(missing_ok=True)
             with suppress(OSError):
-                self.data_dir.rmdir()  # nothing was created
+                self.data_dir.rmdir()  # This succeeds only if a failed restore left it empty.
 
     def _check_may_restore(self, force: bool) -> None:
         running = [node.node_id for node in self.nodes if self._processes.find(node)]
@@ -985,7 +1067,7 @@ class ClusterManager(ClusterOperator):
         stop: threading.Event | None = None,
         show: Callable[[ClusterStatus], object] | None = None,
     ) -> None:
-        """Restart nodes that die, until ``stop`` is set. A node that was stopped stays down."""
+        """Restart nodes that die, until ``stop`` is set. A node stopped on purpose stays down."""
         self._local.load()
         self._local.check_flags(may_change=False)
         stop = stop or threading.Event()
@@ -999,22 +1081,29 @@ class ClusterManager(ClusterOperator):
                 show(status)
 
     def watch(self) -> list[str]:
-        """Check every process once, restart those that are due, and return the events."""
+        """Check every node's process once, and restart the dead ones whose backoff has elapsed.
+
+        Returns a message for each thing that has happened.
+        """
         with suppress(ClusterBusyError), self._local.locked(wait_s=0):
             return [event for node in self.nodes for event in self._restart_if_dead_locked(node)]
-        return []  # another manager starts or stops nodes now: one that is missing has not failed
+        # Another manager holds the lock, and is starting or stopping nodes. So a node that is not
+        # running now need not have failed.
+        return []
 
     def _restart_if_dead_locked(self, node: LocalNode) -> Iterator[str]:
         restarts, now = self._restarts[node.node_id], self._clock()
         runs = self._processes.find(node)
         if not runs and self._processes.forget_started_by_hand(node):
-            node.pid_file.unlink(missing_ok=True)  # of an earlier process
+            # A pid file left from an earlier start by a manager would trigger a restart below.
+            node.pid_file.unlink(missing_ok=True)
             yield (
                 f"{node.node_id} has ended. It was started by hand, and may have been stopped on "
                 f"purpose. To start it again: {cluster_command('start')}"
             )
         if runs or not node.pid_file.exists():
-            # It runs, or it was stopped: an orderly stop removes the pid file.
+            # Nothing to restart: the node runs, or was stopped on purpose, which removes its pid
+            # file.
             restarts.due, restarts.given_up = None, False
         elif restarts.due is None and not restarts.given_up:
             status = self._processes.exit_status(node)
@@ -1059,7 +1148,7 @@ def _check_can_add_witness(status: ClusterStatus) -> None:
 
 
 def _member_responds(member: MemberReport) -> bool:
-    """Whether the member itself answers at its address."""
+    """Return whether this member, and not some other node, answers at the member's address."""
     with suppress(OSError, ValueError):
         return query_node(member.address, "STATUS").get("member_id") == member.member_id
     return False

@@ -1,6 +1,7 @@
-"""The manager's commands to one node: logs in, asks through ``LineClient``, and explains a failure.
+"""Sends the manager's commands to one node: logs in, asks, and explains any failure.
 
-After ``use_cluster_secret`` they go to the node's peer port instead, where no user is needed.
+Commands normally go to the node's client port. After ``use_cluster_secret`` they go to its peer
+port, where the cluster secret takes the place of a user and a password.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raft.util.json_input import parse_json
 
 REPLY_TIMEOUT_S: Final = 1.0
 _FULL_OF_CLIENTS: Final = (ErrorKind.TOO_MANY_CLIENTS, ErrorKind.NO_THREAD_LEFT)
-# OpenSSL's numbers: the certificate is for another name, or address.
+# OpenSSL's verification codes for a certificate that names another host (62) or IP address (64).
 _HOSTNAME_MISMATCH_CODES: Final = (62, 64)
 _NEEDS_AUTHORITY: Final = " (to use TLS, set KV_TLS_CA to the file with the CA certificate)"
 _NEEDS_CERTIFICATE: Final = " (set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY; a node's files will do)"
@@ -43,7 +44,7 @@ class RefusedError(ManagerError, ValueError):
 
 
 class LoginError(RefusedError):
-    """The node refuses the login; the text names the variable that has to change."""
+    """The node refuses the login. The message says which environment variable to set."""
 
     def __init__(self, message: str, hint: str | None = None) -> None:
         """Without a ``hint``, one is derived from the node's message."""
@@ -52,12 +53,12 @@ class LoginError(RefusedError):
 
 
 class OverloadedError(OSError):
-    """The node's process is there, but it has no time or no connection left for us."""
+    """The node's process exists, but it does not answer in time or has too many clients."""
 
 
 @contextmanager
 def _awaiting_reply() -> Iterator[None]:
-    """A context on an open connection, where a timeout does not mean that the machine is gone."""
+    """Turn a timeout into OverloadedError: the node has accepted the connection, so it exists."""
     try:
         yield
     except TimeoutError:
@@ -67,7 +68,7 @@ def _awaiting_reply() -> Iterator[None]:
 def _login_hint(message: str) -> str:
     kind = error_kind(message)
     if kind in (ErrorKind.NODE_HAS_NO_PASSWORD, ErrorKind.WITNESS_HAS_NO_USERS):
-        return ""  # it is the node that has to change
+        return ""  # No variable of ours would help: the node's settings have to change.
     if kind is ErrorKind.TLS_REQUIRED:
         return _NEEDS_AUTHORITY
     return (
@@ -103,9 +104,10 @@ def query_node(
 
 
 def _status_of_waiting_node(address: Address, timeout_s: float) -> Mapping[str, object] | None:
-    """The status of a node that has no cluster yet, and so no TLS. Raises OSError.
+    """Ask a node without TLS whether it is still waiting to join a cluster. Raises OSError.
 
-    No password is sent. Anybody could have sent the answer, so only "I am waiting" is believed.
+    Such a node does not speak TLS on its client port yet. No password is sent. The answer is not
+    authenticated, so it is returned only if it claims no cluster. Otherwise this returns None.
     """
     with suppress(ValueError):
         status = _request(dial(address, timeout_s), "CLUSTER")
@@ -124,7 +126,9 @@ def _exchange(connection: socket.socket, command: str) -> bytes:
     with connection, _awaiting_reply():
         client = LineClient(connection)
         reply = client.ask(command)
-        while client.has_unread_bytes:  # another program answers, and the error will quote it
+        # A node replies with one line. More lines come from another program, so read them all for
+        # the error message.
+        while client.has_unread_bytes:
             reply += client.read_line()
     if not reply.endswith(b"\n"):
         raise ConnectionResetError("it closed the connection")
@@ -135,7 +139,8 @@ def _request_with_secret(
     secret: ClusterSecret, address: Address, command: str, timeout_s: float
 ) -> Mapping[str, object]:
     """Send the command to the peer port of the node with this client address."""
-    # A node names that port even when it refuses a client for lack of a password or TLS.
+    # Get the peer port from STATUS. A node includes it even in the error with which it refuses a
+    # client that lacks a password or TLS.
     greeting = _exchange(dial(address, timeout_s), "STATUS")
     fields = {}
     with suppress(ValueError):
@@ -161,13 +166,13 @@ def _request_with_secret(
 
 _secret: ClusterSecret | None = None
 _login = Login.from_environment()
-_logins: dict[Address, Login] = {}  # for single nodes
+_logins: dict[Address, Login] = {}  # logins for particular nodes, which override ``_login``
 
 
 def use_login(login: Login, address: Address | None = None) -> None:
-    """Let this process ask all nodes with this login, or only the one at this address.
+    """Set the login that this process uses for all nodes, or only for the node at ``address``.
 
-    Without a call it is the login in the environment.
+    Until the first call, the login comes from the environment variables.
     """
     global _login
     if address is not None:
@@ -178,9 +183,10 @@ def use_login(login: Login, address: Address | None = None) -> None:
 
 
 def use_cluster_secret(secret: ClusterSecret | None) -> None:
-    """Let ``query_node`` prove this secret in place of a login; None goes back to the login.
+    """Make ``query_node`` authenticate with the cluster secret. None switches back to the login.
 
-    Nodes then answer STATUS, CLUSTER, MEMBER and ACL SETUSER. The login still gives the TLS files.
+    With the secret, nodes accept only STATUS, CLUSTER, MEMBER and ACL SETUSER. The TLS files still
+    come from the login.
     """
     global _secret
     _secret = secret
@@ -200,7 +206,7 @@ def connect_node(address: Address, timeout_s: float) -> socket.socket:
     try:
         auth = login.words
         connection = login.connect(address, timeout_s)
-    except AccessError as error:  # a file of ours is missing
+    except AccessError as error:  # Our password file or a TLS file can't be read.
         raise ManagerError(str(error)) from None
     if auth:
         try:
@@ -216,24 +222,26 @@ def _log_in(connection: socket.socket, auth: list[bytes]) -> None:
         with _awaiting_reply():
             parse_reply(LineClient(connection).log_in(auth))
     except RefusedError as error:
-        # A node that waits for its cluster has no users yet, and tells its status to anybody.
+        # Ignore NO_PRIMARY. It comes from a node that has not joined its cluster yet. Such a node
+        # has no users, and reports its status without a login.
         if error.code != NoPrimaryError.code:
             raise
 
 
 def parse_reply(line: bytes) -> Mapping[str, object]:
-    """The JSON object in a line.
+    """Parse a node's one-line reply, and return its JSON object.
 
-    Raises RefusedError for an error, OverloadedError if the node has too many clients, and ValueError
-    for anything else.
+    Raises RefusedError for an error reply, OverloadedError if the node has too many clients, and
+    ValueError if the line is not a node's reply.
     """
-    # This error is in RESP, because a node refuses a connection before it knows the protocol.
+    # "Too many clients" comes in RESP instead of JSON, because the node sends it before it knows
+    # which protocol the client speaks.
     if line.startswith(b"-ERR ") and error_kind(line.decode(errors="replace")) in _FULL_OF_CLIENTS:
         raise OverloadedError("it is full of clients (see --max-clients, and its log)")
     if not line:
         raise ValueError("it has closed the connection without an answer")
     answer = None
-    with suppress(ValueError):  # another program answers there
+    with suppress(ValueError):  # A reply that is not JSON is diagnosed below.
         answer = parse_json(line)
     if isinstance(answer, dict) and answer.get("status") == "OK":
         return answer
@@ -241,6 +249,7 @@ def parse_reply(line: bytes) -> Mapping[str, object]:
         raise LoginError(str(answer.get("message")))
     if isinstance(answer, dict) and "code" in answer:
         raise RefusedError(str(answer["code"]), str(answer.get("message")))
-    if line.startswith((b"$", b"-NOAUTH")):  # a node would answer in plain text
+    if line.startswith((b"$", b"-NOAUTH")):
+        # This is RESP, but a node answers a plain-text command with a line of JSON.
         raise ValueError("it may be kv-proxy or Redis: give the address of a node")
     raise ValueError(f"another program answers there: {line[:80]!r}")

@@ -1,12 +1,17 @@
-"""A node's *own flags*: the settings of its last start that ``cluster.json`` does not have.
+"""A node's *own flags*: the settings of its last start that are not in ``cluster.json``.
 
-They come from a start by hand, or from variables: see ``kvstore/manager/last_start.py``.
+``cluster.json`` has only the flags that all nodes share. Own flags come from a start by hand, or
+from environment variables. ``kvstore/manager/last_start.py`` finds them.
 
-Rule 1: a node keeps its own flags until the caller replaces or removes them. A value that is given
-now wins, whether it comes from a flag, a variable or a file.
-Rule 2: a node without data gets those that all other nodes have, so that it is no less protected.
-Rule 3: what is not known is not guessed. The manager then refuses to start the node.
-Rule 4: the manager prints what it keeps and what it drops, but no value that may be secret.
+Rule 1: a node keeps its own flags until the user replaces or removes them. A value that is given
+now wins, whether it comes from a flag, a variable or a config file.
+
+Rule 2: a new node inherits the own flags that all other data nodes have, such as a password file,
+so that it is no less protected. Ports, sockets and roles are not inherited.
+
+Rule 3: the manager never guesses a flag's value. If one is unknown, it refuses to start the node.
+
+Rule 4: the manager prints the flags that it keeps and drops, but no value that may be secret.
 """
 
 from __future__ import annotations
@@ -37,7 +42,11 @@ _MAY_BE_SECRET: Final = frozenset(row.flag for row in SETTINGS if row.type is CO
 
 
 def inherit_start(others: Iterable[LastStart]) -> LastStart:
-    """Apply rule 2. Where the nodes' values differ, the value is left out, as unknown."""
+    """Return the flags that a new node inherits: those that all other data nodes have.
+
+    If the nodes have different values for a flag, it is returned as ``--name=``, which marks the
+    value as unknown.
+    """
     starts = [each for each in others if "--witness" not in (each.flags or ())]
     nodes = [{flag_name(f): f for f in each.flags} for each in starts if each.flags is not None]
     flags = [
@@ -55,19 +64,28 @@ def kept_flags(
     given: Sequence[str] | None,
     environ: Mapping[str, str],
 ) -> list[str]:
-    """Those of a node's ``last`` flags that the ``shared`` ones lack, and that nothing replaces now."""
-    if given is not None and not given:  # an empty list removes all flags
+    """Return the flags of a node's ``last`` start that it keeps in addition to the ``shared`` ones.
+
+    A flag is not kept if the user now sets it in ``given``, in a variable or in a config file.
+    """
+    if given is not None and not given:
+        # An empty list (``--`` with nothing after it) removes all flags except the node's role.
         return [flag for flag in last if flag in ROLE_FLAGS]
     replaced = flags_set_by_variables(environ) | flags_set_by_given_file(given)
     if (path := environ.get("KV_CONFIG")) and f"--config={Path(path).absolute()}" not in last:
         replaced |= flags_set_by_file(Path(path))
-    replaced -= {*PORT_FLAGS}  # the manager's flags override a variable or a file that has these
+    # A variable or a config file can't replace a port, because the manager passes the ports as
+    # flags, which take precedence.
+    replaced -= {*PORT_FLAGS}
     replaced |= {SHARED, *map(flag_name, given or ())}
     return [flag for flag in last if flag_name(flag) not in replaced and flag not in shared]
 
 
 def flags_set_by_given_file(given: Sequence[str] | None) -> set[str]:
-    """The names of the flags that the ``--config`` among these flags sets. Raises ConfigError."""
+    """Return the names of the flags that are set in the ``--config`` file named in ``given``.
+
+    Raises ConfigError.
+    """
     for flag in merged_flags((), given) if given else ():
         if flag_name(flag) == "--config":
             return flags_set_by_file(Path(flag.partition("=")[2]))
@@ -75,14 +93,17 @@ def flags_set_by_given_file(given: Sequence[str] | None) -> set[str]:
 
 
 def format_flags(flags: Iterable[str]) -> str:
-    """Join the flags for a person, without the values that may be secret."""
+    """Format the flags as a command line for display, hiding the values that may be secret."""
     return shlex.join(
         f"{flag_name(flag)}=..." if flag_name(flag) in _MAY_BE_SECRET else flag for flag in flags
     )
 
 
 def usable_settings(flags: Sequence[str], environ: Mapping[str, str]) -> Settings:
-    """The settings, without the unknown values. Raises ConfigError if their files can't be used."""
+    """Parse the flags into settings, skipping those whose value was not recorded.
+
+    Raises ConfigError if they are invalid, or name a file that can't be used.
+    """
     settings = parse_settings([f for f in flags if f != SHARED and not is_unknown(f)], environ)
     try:
         check_files(settings)
@@ -92,5 +113,5 @@ def usable_settings(flags: Sequence[str], environ: Mapping[str, str]) -> Setting
 
 
 def is_unknown(flag: str) -> bool:
-    """Whether the node has had this flag with a value that is not recorded."""
+    """Return whether this is a bare ``--name=``, which stands for a value that was not recorded."""
     return flag == f"{flag_name(flag)}="

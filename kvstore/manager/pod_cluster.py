@@ -1,8 +1,11 @@
 """``PodCluster``: the cluster as the Helm chart's hooks see it, through Kubernetes' DNS.
 
-Rule 1: it asks with the cluster secret, so no change of a user locks the hooks out. The password
-is the fallback, because the NetworkPolicy of chart 0.9.0 closes the peer port to the hooks.
-Rule 2: a pod that DNS does not know is not there. A pod about which DNS does not answer may be.
+Rule 1: it authenticates with the cluster secret, so changing an ACL user can't lock the hooks out.
+It falls back to the password, because the NetworkPolicy of chart 0.9.0 blocks the hooks from the
+peer port, where the secret is used.
+
+Rule 2: if DNS says that a pod's name is unknown, the pod does not exist. If DNS itself fails, the
+pod may exist.
 """
 
 from __future__ import annotations
@@ -24,17 +27,18 @@ from kvstore.manager.secret_login import ClusterSecret
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError, Report
 
-_API_SERVER_NAME: Final = "kubernetes.default.svc"  # each cluster's DNS knows it
+# Every Kubernetes cluster has this name, so looking it up tests whether DNS works.
+_API_SERVER_NAME: Final = "kubernetes.default.svc"
 
 
 def dns_failure(status: ClusterStatus) -> str:
-    """Why DNS keeps us from knowing whether the cluster serves; "" if it does not."""
+    """Return a message if a DNS failure hides whether the cluster serves, or else ""."""
     failed = [node for node in status.nodes if node.dns == "fails"]
     return f"DNS fails for {failed[0].host}" if failed and not status.healthy else ""
 
 
 def has_no_cluster(status: ClusterStatus) -> bool:
-    """Whether each pod either has no address, or has a node that waits for its first cluster."""
+    """Return whether no cluster exists yet: each pod is absent, or its node is waiting to join."""
     return all(
         node.dns == "unknown name" or (node.role and not node.cluster_id) for node in status.nodes
     )
@@ -58,14 +62,22 @@ class PodCluster(ClusterOperator):
         timeout_s: float | None = None,
         limit_s: float = math.inf,
     ) -> None:
-        """No wait goes on for longer than ``limit_s`` from now, whatever progress the nodes make."""
+        """All waits end ``limit_s`` from now at the latest, even if the nodes make progress.
+
+        The exception is a wait that is given its own ``within_s``.
+        """
         super().__init__(endpoints, timeout_s=timeout_s)
         self._limit_at_s = self._clock() + limit_s
         self._secret_file = secret_file
-        self._uses_secret = True  # what worked last: a closed port costs a timeout each time
+        # Whether the secret, rather than the password, worked last. That method is tried first,
+        # because each attempt on a blocked port costs a timeout.
+        self._uses_secret = True
 
     def status(self) -> ClusterStatus:
-        """The cluster as it is now. Raises ManagerError if the secret's files can't be used."""
+        """Return the cluster's current status, trying both the cluster secret and the password.
+
+        Raises ManagerError if the secret file or a TLS file can't be used.
+        """
         status = self._status_by(uses_secret=self._uses_secret)
         if not any(node.role for node in status.nodes) and not all(n.dns for n in status.nodes):
             with suppress(ManagerError):
@@ -82,7 +94,7 @@ class PodCluster(ClusterOperator):
         return Deadline(self._clock, self._timeout_s, limit_s=self._limit_at_s - self._clock())
 
     def _choose_login(self, *, uses_secret: bool) -> None:
-        # Read each time, because Kubernetes updates the file while a hook waits.
+        # Read the secret file each time, because Kubernetes may update it while a hook waits.
         use_cluster_secret(ClusterSecret(self._secret_file) if uses_secret else None)
 
     def _status_by(self, *, uses_secret: bool) -> ClusterStatus:
@@ -95,7 +107,7 @@ class PodCluster(ClusterOperator):
         return status
 
     def is_local_node_serving(self) -> bool:
-        """Whether this pod's node says that it serves. That takes no DNS."""
+        """Return whether this pod's node says that it serves. This works without DNS."""
         with suppress(OSError, ValueError, ManagerError):
             local = Address("127.0.0.1", self._endpoints[0].port)
             return bool(query_node(local, "STATUS").get("serving"))
@@ -104,13 +116,17 @@ class PodCluster(ClusterOperator):
     def _transfer_leadership(
         self, old: str, to: str | None, report: Report, progress: Report
     ) -> None:
-        """Do nothing: the peer port takes no FAILOVER, and a primary that is removed hands over."""
+        """Do nothing, because the peer port does not accept FAILOVER.
+
+        No transfer is needed before a removal: a primary that is removed hands over by itself.
+        """
 
     def set_users(self, path: Path, report: Report) -> None:
-        """Set the users of an ACL file, once the cluster serves. Raises ManagerError and KVError."""
+        """Set the users of an ACL file once the cluster serves. Raises ManagerError or KVError."""
         self.await_ready(())
         if self._uses_secret:
-            with suppress(RepairUnsupportedError):  # all nodes still run 0.9.0
+            # If all nodes still run 0.9.0, fall back to an import with the password.
+            with suppress(RepairUnsupportedError):
                 self.repair_users(path, report)
                 return
         self.import_from_redis(str(path), report)

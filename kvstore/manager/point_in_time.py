@@ -66,11 +66,14 @@ class PointInTimeRestore:
         progress: Report,
         endpoints: Sequence[Address] = (),
     ) -> None:
-        """``directories`` have the backups, and the data directories of nodes.
+        """Find the backup and the log from which the state at time ``at`` can be rebuilt.
 
-        If those nodes are a minority, the running cluster is asked: at ``endpoints``, or at the
-        addresses in the log. Reports the time that ``at`` means. Raises ManagerError if it is not
-        covered, ConfigError if ``at`` is invalid.
+        ``directories`` hold backups and nodes' data directories. If they hold the data of only a
+        minority of the nodes, the running cluster is asked which writes are committed. It is
+        reached at ``endpoints``, or else at the members' addresses in the log.
+
+        Reports how ``at`` was interpreted. Raises ManagerError if the files don't cover that time,
+        and ConfigError if ``at`` is invalid.
         """
         now = datetime.now(UTC).astimezone()
         try:
@@ -91,7 +94,8 @@ class PointInTimeRestore:
         self._replayed, self._base = _find_history(
             directories, endpoints, self.unix_ms, now_ms, report
         )
-        # Why the cluster has not confirmed the log. That matters only if the replay gets into doubt.
+        # Explains why the cluster has not confirmed which writes are committed. It is shown only if
+        # the replay reaches a write that the local files can't prove to be committed.
         self._unconfirmed = "Try again in a minute"
 
         def reread() -> ClusterHistory:
@@ -219,12 +223,13 @@ def _find_history(
 def _older_backup_hint(
     directories: Sequence[Path], pasts: Iterable[ClusterHistory], unix_ms: int
 ) -> str:
-    """Advice on backups from before that time; "" if there is none."""
+    """Return advice that points to backups made before ``unix_ms``, or "" if there are none."""
     ours = [base for past in pasts for base in past.bases if base.path and base.unix_ms <= unix_ms]
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
         return f"\nThe last backup before it is {path}: {manual_links.cluster_command('restore', 'FILE', '--from')}"
-    # Several clusters may share the folder.
+    # None of the backups is known to be this cluster's. List the others, but with a caveat, because
+    # several clusters may share the backup directory.
     others = "".join(f"\n  {path}" for path in last_backups(directories, unix_ms))
     return others and (
         "\nOther clusters, or one that was here before, have left backups from before it. If one of "
@@ -243,7 +248,9 @@ def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     text = "These periods can be restored:" + "".join(
         f"\n  {format_time(begin)} to {format_time(end)}" for begin, end in sorted(spans)
     )
-    if unix_ms > max(end for _, end in spans):  # as after a restore
+    # A time after all the periods occurs, for example, when a cluster was restored and has made no
+    # backup since.
+    if unix_ms > max(end for _, end in spans):
         text += "\nMoments after the next backup will be covered. Nodes with --backup-every make backups"
     return text
 
@@ -314,7 +321,11 @@ def _restore_page(
     done: Counter[str],
     refused: list[str],
 ) -> None:
-    """Restore the keys of a page that differ now. Raises KVError."""
+    """Restore those keys in ``page`` whose current value or expiry differs from that in ``keys``.
+
+    ``keys`` is the database as it was at the restore point. The outcomes are counted in ``done``,
+    and keys that the cluster rejects are added to ``refused``. Raises KVError.
+    """
     asked = [(command, key) for key in page for command in ("DUMP", "PEXPIRETIME")]
     replies = iter(client.execute_many(asked))
     now_ms = to_unix_ms(datetime.now(UTC))
@@ -347,22 +358,22 @@ def _restore_page(
 
 
 def _is_same_value(content: RdbValue, dump: Reply) -> bool:
-    """Whether the reply of DUMP has this value. Raises KVError."""
+    """Return whether ``dump``, a reply to DUMP, holds the value ``content``. Raises KVError."""
     if isinstance(dump, KVError) and not isinstance(dump, TooLargeError):
         raise dump
     return isinstance(dump, bytes) and canonical_form(decode_dump(dump)) == canonical_form(content)
 
 
 def _is_same_expiry(expires_ms: int, now: Reply) -> bool:
-    """Whether the reply of PEXPIRETIME is this expiry, allowing for clock corrections."""
+    """Return whether ``now``, a reply to PEXPIRETIME, matches ``expires_ms`` within a tolerance."""
     if not isinstance(now, int) or (now > 0) != (expires_ms > 0):
         return False
     return now < 0 or abs(now - expires_ms) < EXPIRY_TOLERANCE_MS
 
 
 def _count_keys_created_since(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
-    """How many keys of a database match now that were not there then."""
-    newer: set[bytes] = set()  # SCAN may name a key twice
+    """Count the keys that match ``pattern`` now, but are not in the past database ``keys``."""
+    newer: set[bytes] = set()  # a set, because SCAN may return a key twice
     cursor: Reply = b"0"
     while True:
         found = client.execute(

@@ -11,11 +11,13 @@ from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.text.progress_reports import ManagerError
 from raft.transport.sockets import AddressError, PortTakenError, listen
 
-# Ports for peers are 10,000 higher, and then still below 32,768: from there on Linux gives ports to
-# outgoing connections. A block has room for the nodes that a cluster adds later.
+# The first ports of the blocks from which client ports are chosen. A block has ten ports, so a
+# cluster can add nodes later. Peer ports are 10,000 higher, which keeps them below 32,768, where
+# Linux begins to assign ports to outgoing connections.
 _BLOCKS: Final = range(10_000, 20_000, 10)
 _RESERVATIONS_MAX: Final = 16
-_reservations: Final[deque[socket.socket]] = deque()  # this process's latest, the oldest first
+# The sockets that hold this process's most recent block reservations, oldest first.
+_reservations: Final[deque[socket.socket]] = deque()
 
 
 def is_port_free(host: str, port: int) -> bool:
@@ -30,7 +32,7 @@ def is_port_free(host: str, port: int) -> bool:
 
 
 def find_free_ports(count: int) -> list[int]:
-    """``count`` consecutive ports that are free now, together with their ports for peers."""
+    """Return ``count`` consecutive free ports whose corresponding peer ports are free too."""
     for _ in range(1000):
         first = secrets.choice(_BLOCKS)
         ports = list(range(first, first + count))
@@ -43,10 +45,11 @@ def find_free_ports(count: int) -> list[int]:
 
 
 def _reserve_block(first_port: int) -> bool:
-    """Reserve a block of ports against other callers, in any process. False if one of them has it.
+    """Reserve a block of ports, or return False if a caller in any process has reserved it.
 
-    A port looks free until its node has started, and again while that restarts. The lock is the UDP
-    port of the same number, which does not hinder the node, and ends with this process.
+    Checking the TCP ports is not enough: a port looks free until its node has started, and again
+    during a restart. The reservation binds the UDP port with the block's first number. That does
+    not hinder the node, and the OS releases it when this process exits.
     """
     lock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:

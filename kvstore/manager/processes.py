@@ -1,9 +1,13 @@
 """Starts, finds, inspects and stops the processes of local nodes.
 
-Rule 1: a process is recognized by its pid *and* its start time, never by its name.
-Rule 2: nodes outlive the manager that starts them: each gets a session of its own, writes its
+Rule 1: a pid file identifies a process by its pid *and* its start time, because pids are reused. No
+node is looked up by its process name.
+
+Rule 2: nodes outlive the manager that starts them. Each runs in its own Unix session, writes its
 output to a file, and has a pid file by which any manager finds it again.
-Rule 3: a process that has a node's directory and its port is that node, whoever has started it.
+
+Rule 3: a process that has a node's lock file open and listens on the node's port is that node, even
+if no manager started it.
 """
 
 from __future__ import annotations
@@ -42,18 +46,25 @@ EXIT_POLL_S: Final = 0.05
 RELEASE_S: Final = 1.0
 RELEASE_POLL_S: Final = 0.01
 CPU_SAMPLE_S: Final = 0.1
-BUSY_CPU_SHARE: Final = 0.05  # The timers of a node that hangs use less of a core than this.
+# A stopping node counts as busy if it uses more than this fraction of a CPU core. A hung node, in
+# which only timers run, uses less.
+BUSY_CPU_SHARE: Final = 0.05
 LOG_LINES_SHOWN: Final = 15
 LOG_BYTES_READ: Final = 64 * 1024
-PROC: Final = Path("/proc")  # Linux has it
+PROC: Final = Path("/proc")
 CREATE_TIME_TOLERANCE_S: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
 STABLE_S: Final = 60.0
-OPENS_PORT_S_MAX: Final = 60.0  # an older process with a closed port is stopping, not starting
+# A node opens its port within this time after its start. If a process is older than this and its
+# port is closed, it is stopping rather than starting.
+OPENS_PORT_S_MAX: Final = 60.0
 
 
 class NodeProcesses:
-    """The processes of the nodes on this host. For one thread, except ``inspect``."""
+    """The processes of the nodes on this host.
+
+    Not thread-safe, except that several threads may call ``inspect`` for different nodes.
+    """
 
     def __init__(
         self,
@@ -62,16 +73,21 @@ class NodeProcesses:
         stop_timeout_s: float,
         busy_timeout_s: float = 0.0,
     ) -> None:
-        """A node gets ``stop_timeout_s`` to stop, or up to ``busy_timeout_s`` while it works."""
+        """``stop_timeout_s`` is how long a node may take to stop before it is killed.
+
+        While it keeps using the CPU, that timeout is extended, up to ``busy_timeout_s``.
+        """
         self._spawn = spawn
         self._clock = clock
         self._stop_timeout_s = stop_timeout_s
         self._busy_timeout_s = busy_timeout_s
-        # All by node id. Children are the processes started here: only their exit status is known.
+        # All four dicts are keyed by node id. ``_children`` has the processes that this object has
+        # started, which are the only ones whose exit status the OS tells us.
         self._children: dict[str, psutil.Popen] = {}
-        self._adopted: dict[str, psutil.Process] = {}  # by rule 3
-        self._log_offsets: dict[str, int] = {}  # where the output of the last start begins
-        # Kept: CPU is measured between two calls of ``inspect``.
+        self._adopted: dict[str, psutil.Process] = {}  # processes that no manager started
+        self._log_offsets: dict[str, int] = {}  # where the last start's output begins in the log
+        # The Process objects are reused, because psutil measures CPU usage between two calls on the
+        # same object.
         self._watched: dict[str, psutil.Process] = {}
 
     def start(self, node: LocalNode, command: Sequence[str], environ: dict[str, str]) -> int:
@@ -85,7 +101,8 @@ class NodeProcesses:
                 stdout=log,
                 stderr=log,
                 env=environ,
-                start_new_session=True,  # Ctrl-C and hang-ups of this terminal do not reach it
+                # so that this terminal's Ctrl-C or hangup does not reach it
+                start_new_session=True,
             )
         self._children[node.node_id] = child
         self.forget_started_by_hand(node)
@@ -95,7 +112,7 @@ class NodeProcesses:
         return child.pid
 
     def find(self, node: LocalNode) -> psutil.Process | None:
-        """The node's process, if it runs."""
+        """Return the node's process, or None if the node is not running."""
         child = self._children.get(node.node_id)
         if child is not None and child.poll() is None:
             return child
@@ -103,14 +120,16 @@ class NodeProcesses:
             self.forget_started_by_hand(node)
         else:
             process = self._find_started_by_hand(node)
-        if process is not None:  # ours has exited, and somebody else started this one
+        if process is not None:
+            # Somebody else started this process, so forget any child of ours that has exited.
             self._children.pop(node.node_id, None)
         return process
 
     def _find_started_by_hand(self, node: LocalNode) -> psutil.Process | None:
         lock = node.directory / "lock"
         with suppress(OSError, ValueError, psutil.Error):
-            # One that is stopping has closed its port and its files.
+            # Keep trusting a process that was found before. While it stops, it has closed its port
+            # and its files, so the check below would miss it.
             if (known := self._adopted.get(node.node_id)) and _is_alive(known):
                 return known
             process = psutil.Process(int(lock.read_bytes()))
@@ -123,14 +142,14 @@ class NodeProcesses:
         return None
 
     def forget_started_by_hand(self, node: LocalNode) -> bool:
-        """Forget a process that has ended. Whether the node was last seen in one started by hand."""
+        """Forget the node's process if it was started by hand, and return whether there was one."""
         return self._adopted.pop(node.node_id, None) is not None
 
     def exit_status(self, node: LocalNode) -> int | None:
-        """The exit status of the node's process; None if it is not known.
+        """Return the exit status of the node's process, or None if it is not known.
 
-        A process that another manager started is no child of ours. It leaves its exit status in a
-        file if it must not be started again.
+        The OS reports the status only to the parent process. For other managers, a node writes it
+        to the file ``exit-status``, but only if the status means that it must not be restarted.
         """
         if child := self._children.get(node.node_id):
             status: int | None = child.poll()
@@ -150,7 +169,7 @@ class NodeProcesses:
         return "\n    ".join([f"The end of {node.log}:", *(lines or ["(no output)"])])
 
     def running_script(self, script: Path) -> list[str]:
-        """All processes of this host that run ``script``, described for a person."""
+        """Return a readable description of each process on this host that runs ``script``."""
         return [
             describe_process(process.pid, process.info["cmdline"], process.info["cwd"])
             for process in psutil.process_iter(["cmdline", "cwd"])
@@ -168,7 +187,7 @@ class NodeProcesses:
                     report(f"Stopping {node.node_id} (pid {process.pid})...")
                     with suppress(psutil.NoSuchProcess):
                         process.terminate()
-                        process.resume()  # a suspended process would not notice
+                        process.resume()  # A suspended process would not handle the SIGTERM.
             while self._works_through_timeout(nodes) and timeout_s < self._busy_timeout_s:
                 for node in filter(self.find, nodes):
                     report(f"{node.node_id} is still finishing its work, after {timeout_s:g} s.")
@@ -188,9 +207,10 @@ class NodeProcesses:
         self._await_exit((node,))
 
     def _works_through_timeout(self, nodes: Sequence[LocalNode]) -> bool:
-        """Wait for the nodes to exit. Whether one has not, but has used the processor meanwhile.
+        """Wait up to the stop timeout for the nodes to exit. Return whether one is still busy.
 
-        A node that stops answers nobody, so this is the only sign that it is saving its data.
+        A node is busy if it is still running and has used the CPU during the wait. A stopping node
+        answers no requests, so that is the only sign that it is saving its data and not hung.
         """
         before_s = [_cpu_seconds(self.find(node)) for node in nodes]
         self._await_exit(nodes)
@@ -200,12 +220,13 @@ class NodeProcesses:
         )
 
     def _await_exit(self, nodes: Sequence[LocalNode]) -> None:
-        # psutil's wait() would also wait until a zombie is reaped, which its parent may do late.
+        # Poll instead of calling psutil's wait(). That would block until the exited process has
+        # been reaped, which its parent may do much later.
         deadline = self._clock() + self._stop_timeout_s
         while any(self.find(node) for node in nodes) and self._clock() < deadline:
             time.sleep(EXIT_POLL_S)
-        # The kernel closes the sockets of a dying process a little after it stops listing its
-        # command line, by which ``find`` sees it.
+        # Also wait until the ports are free. ``find`` stops seeing a dying process when its command
+        # line disappears, but the kernel closes its sockets a little later.
         released = self._clock() + RELEASE_S
         while not all(map(_ports_released, nodes)) and self._clock() < released:
             time.sleep(RELEASE_POLL_S)
@@ -224,7 +245,8 @@ class NodeProcesses:
             managed=True,
         )
         if process := self.find(node):
-            with suppress(psutil.Error, ConfigError):  # another version has other flags
+            # A node of another version may have flags that we can't parse, hence ConfigError.
+            with suppress(psutil.Error, ConfigError):
                 if self._watched.get(node.node_id) != process:
                     self._watched[node.node_id] = process
                 known = self._watched[node.node_id]
@@ -233,19 +255,22 @@ class NodeProcesses:
                     pid=process.pid,
                     alive=True,
                     memory_bytes=process.memory_info().rss,
-                    # Measured since the last call. The first call gives 0: then sample briefly.
+                    # psutil measures since the previous call, and returns 0 on the first one. In
+                    # that case take a short sample.
                     cpu_percent=known.cpu_percent() or known.cpu_percent(interval=CPU_SAMPLE_S),
                     problem="does not answer",
                 )
                 if process is not self._adopted.get(node.node_id):
-                    # As its own flags say: the cluster may be about to get others.
+                    # Derive the login from the flags of the running process. During a rolling
+                    # restart, the flags for the next start may name another password.
                     use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
                 elif Login.from_environment() == Login() and (
                     last := find_last_start(node.directory, node.pid_file, node.log).flags
                 ):
                     settings = usable_settings([*node.flags, *last], {})
                     use_login(login_for(settings), node.local_address)
-            # Its port is open already, but a query would only time out.
+            # Don't query a node that is loading its data. Its port is open, but it would not
+            # answer.
             if (loading := read_load_progress(node.directory, process.pid)) is not None:
                 return _as_starting(seen, node, loading)
         try:
@@ -265,7 +290,7 @@ class NodeProcesses:
 
 
 def _cpu_seconds(process: psutil.Process | None) -> float:
-    """The processor time of a process and its children, one of which may be writing a dump."""
+    """Return the CPU time of a process and its children. A child may be writing an RDB dump."""
     if process is None:
         return 0.0
     total_s = 0.0
@@ -277,12 +302,16 @@ def _cpu_seconds(process: psutil.Process | None) -> float:
 
 
 def _start_progress(node: LocalNode, process: psutil.Process, error: Exception) -> float | None:
-    """The share of its keys that a node has loaded, if it failed to answer because it is starting."""
+    """Return a starting node's load progress, from 0 to 1, or None if it is not starting.
+
+    ``error`` is the error with which a query to the node has just failed.
+    """
     with suppress(psutil.Error):
         is_young = time.time() - process.create_time() < OPENS_PORT_S_MAX
         if is_young and isinstance(error, ConnectionRefusedError):
             return 0.0
-    return read_load_progress(node.directory, process.pid)  # it may have begun during the query
+    # The node may have begun to load its data while we waited for its answer.
+    return read_load_progress(node.directory, process.pid)
 
 
 def _as_starting(seen: NodeReport, node: LocalNode, loading: float) -> NodeReport:
@@ -290,7 +319,7 @@ def _as_starting(seen: NodeReport, node: LocalNode, loading: float) -> NodeRepor
 
 
 def _with_identity(seen: NodeReport, node: LocalNode) -> NodeReport:
-    """The row of a node that does not answer, with the ids that its directory has."""
+    """Add the member id and cluster id from the node's directory to a silent node's report."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         identity = node.identity()
         cluster_id = identity.get("cluster_id") or None
@@ -305,14 +334,14 @@ def _settings_of(*flags: str) -> Settings:
 
 
 def _ports_released(node: LocalNode) -> bool:
-    """Whether the node's ports are free, or cannot be tried."""
+    """Return whether the node's ports are free. Also True if its address can't be bound at all."""
     with suppress(ManagerError):
         return all(is_port_free(node.listen_host, port) for port in (node.port, node.peer_port))
     return True
 
 
 def describe_exit(status: int | None) -> str:
-    """Describe an exit status; None stands for one that is not known."""
+    """Return a phrase such as "exited with status 1". ``status`` is None if it is not known."""
     if status is None:
         return "ended"
     return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
@@ -325,7 +354,7 @@ def _process_in_pid_file(node: LocalNode) -> psutil.Process | None:
     with suppress(OSError, ValueError, KeyError, TypeError, psutil.Error):
         fields = json.loads(node.pid_file.read_bytes())
         process = psutil.Process(fields["pid"])
-        # A process that has exited and is not reaped yet has no command line.
+        # The command line check also rejects a zombie, whose command line is empty.
         if matches_pid_file(process, fields) and f"--node-id={node.node_id}" in process.cmdline():
             return process
     return None
@@ -338,15 +367,16 @@ def _is_alive(process: psutil.Process) -> bool:
 
 
 def process_start_time(process: psutil.Process) -> dict[str, object]:
-    """When the process was started, as a pid file has it. Raises psutil.NoSuchProcess.
+    """Return the process's start time, as fields for a pid file. Raises psutil.NoSuchProcess.
 
-    It is counted in clock ticks since a certain boot. The creation time would not do: it is
-    computed from the wall clock, and moves when somebody sets that. Source: proc(5), field 22 of
-    stat.
+    On Linux these are the boot id and the clock ticks since that boot: field 22 of ``stat`` in
+    proc(5). psutil's ``create_time`` is only the fallback, because it changes when somebody sets
+    the wall clock.
     """
     try:
         boot_id = (PROC / "sys/kernel/random/boot_id").read_text().strip()
-        # Count from behind field 2, the name, which may hold blanks and parentheses.
+        # Split only the text after field 2, the program's name in parentheses, because the name may
+        # itself contain spaces and parentheses.
         fields = (PROC / str(process.pid) / "stat").read_bytes().rpartition(b")")[2].split()
         return {"boot_id": boot_id, "start_ticks": int(fields[22 - 3])}
     except (OSError, IndexError):
@@ -354,9 +384,12 @@ def process_start_time(process: psutil.Process) -> dict[str, object]:
 
 
 def matches_pid_file(process: psutil.Process, fields: Mapping[str, object]) -> bool:
-    """Whether a pid file with these fields means this process. Raises psutil.NoSuchProcess."""
+    """Return whether this process has the start time in a pid file's ``fields``.
+
+    Raises psutil.NoSuchProcess.
+    """
     if isinstance(created := fields.get("create_time"), float):
-        # Creation times move a little with each correction of the clock.
+        # Allow a tolerance, because ``create_time`` shifts whenever the wall clock is corrected.
         return abs(process.create_time() - created) < CREATE_TIME_TOLERANCE_S
     return process_start_time(process).items() <= fields.items()
 
@@ -372,8 +405,8 @@ class RestartBackoff:
     does not fill the disk with its log. It is reset after the node has run for ``STABLE_S``.
     """
 
-    pause_s: float = 0.0  # before the next restart
-    due: float | None = None  # clock time; None while the node runs
+    pause_s: float = 0.0  # the delay that will follow the node's next exit
+    due: float | None = None  # when to restart the node; None if no restart is pending
     started: float = 0.0
     given_up: bool = False
 

@@ -1,8 +1,9 @@
-"""Queries to the running cluster for a point-in-time recovery with only one machine's files.
+"""Queries to the running cluster, for a point-in-time recovery from only one machine's files.
 
-The logs of a minority may lack the last writes, or end with entries that were never committed. The
-primary can rule out both: if its last entry is committed, and the local log has an entry with the same
-index and term, then both logs are identical up to there (log matching, paper 5.3).
+The logs of a minority of the nodes may lack the latest writes, or end with entries that were never
+committed. Asking the primary rules out both. If its last entry is committed, and the local log has
+an entry with the same index and term, then the two logs are identical up to that entry (Log
+Matching, Raft paper 5.3).
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError
 
 TIMEOUT_S: Final = 10.0  # an election takes 8 s at most with the default timers
-CATCH_UP_S: Final = 3.0  # for the local node to receive an entry that is committed
+CATCH_UP_S: Final = 3.0  # how long to wait for a committed entry to reach the local log
 POLL_S: Final = 0.1
 
 
 def reread_confirmed_history(
     past: ClusterHistory, endpoints: Sequence[Address], reread: Callable[[], ClusterHistory]
 ) -> ClusterHistory:
-    """Reread the local history, with all writes up to now confirmed by the running cluster.
+    """Reread the local logs until they contain the primary's latest committed entry.
 
-    The nodes are asked at ``endpoints``, or else at the addresses that the log has. Raises
-    ManagerError with the reason if the cluster can't confirm it.
+    Returns the history, marked as confirmed up to that entry. The nodes are asked at ``endpoints``,
+    or else at the members' addresses in the log. Raises ManagerError with the reason if the cluster
+    can't confirm the local logs.
     """
     primary, term, index = _last_committed_entry(past.cluster_id, _addresses(past, endpoints))
     deadline = time.monotonic() + CATCH_UP_S
@@ -47,10 +49,10 @@ def reread_confirmed_history(
 def nodes_able_to_restore(
     past: ClusterHistory, endpoints: Sequence[Address], unix_ms: int
 ) -> list[str]:
-    """The nodes whose machines have a backup and the log for this time, with their addresses."""
+    """Return "name (address)" for each node whose machine has the files to restore this time."""
     try:
         if past.last_membership().has_quorum(past.members):
-            return []  # the cluster is on this machine
+            return []  # A majority's files are here already, so don't look elsewhere.
         nodes = _status(past.cluster_id, _addresses(past, endpoints)).nodes
     except ManagerError:
         return []
@@ -62,7 +64,10 @@ def nodes_able_to_restore(
 
 
 def _addresses(past: ClusterHistory, endpoints: Sequence[Address]) -> Sequence[Address]:
-    """The addresses at which to ask. Raises ManagerError if none is known."""
+    """Return ``endpoints``, or else the members' addresses from the log.
+
+    Raises ManagerError if there are none.
+    """
     addresses = endpoints or [Address(m.host, m.port) for m in past.last_membership().members]
     if not addresses:
         raise ManagerError("no address of a node is known. Name one with --endpoints HOST:PORT")
@@ -70,7 +75,7 @@ def _addresses(past: ClusterHistory, endpoints: Sequence[Address]) -> Sequence[A
 
 
 def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tuple[str, int, int]:
-    """The primary's name, and the term and index of its last entry, once that is committed."""
+    """Wait until the primary's last entry is committed. Return (primary's name, term, index)."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         status = _status(cluster_id, addresses)
@@ -88,7 +93,7 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
 
 
 def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
-    """The status of this cluster. Raises ManagerError if none of its nodes answers."""
+    """Return the status of the cluster with this id. Raises ManagerError if no member answers."""
     rows = query_nodes([(address, "") for address in addresses])
     if ours := {row.node_id: row for row in rows if row.cluster_id == cluster_id}:
         return collect_status(list(ours.values()), cluster_id)
@@ -101,7 +106,11 @@ def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
 
 
 def _await_commit(primary: Address, term: int, deadline: float) -> int | None:
-    """The index of the primary's last entry, once it is committed; None if its term ends before."""
+    """Wait until the entry that is now the primary's last is committed, and return its index.
+
+    Returns None on a timeout or an error, if the node's term is no longer ``term``, or if its last
+    entry is from another term.
+    """
     index = None
     while time.monotonic() <= deadline:
         try:

@@ -31,19 +31,26 @@ from kvstore.text import manual_links
 from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
 from raft.util.aliases import alias_members, old_keywords
 
-COMMAND_TIMEOUT_S: Final = 10.0  # a transfer of leadership ends within an election timeout
+# How long to wait for a node's reply. This is enough for FAILOVER, because a leadership transfer
+# ends within one election timeout.
+COMMAND_TIMEOUT_S: Final = 10.0
 ELECTION_S: Final = 10.0  # an election takes 8 s at most with the default timers
-TRANSFER_TIMEOUT_S: Final = 15.0  # for as long a busy primary is asked again
+# How long a leadership transfer may take, including the retries while the primary is busy.
+TRANSFER_TIMEOUT_S: Final = 15.0
 RETRYABLE_CODES: Final = ("BUSY", "NO_PRIMARY", "NOT_PRIMARY")
 POLL_S: Final = 0.1
 MONITOR_INTERVAL_S: Final = 0.5
-# Under load no secondary is ever fully caught up. A node lags if it needs longer than this to apply
-# what was committed at the first check.
+# A node counts as lagging if it needs longer than this to apply the entries that were committed
+# when the health check began. A fixed target is needed, because under load no secondary is ever
+# fully caught up.
 LAG_S: Final = 1.0
 
 
 def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
-    """Why a cluster of ``voters`` cannot do without that node; "" if it can."""
+    """Return why a cluster of ``voters`` voters would have no majority without a node, or "".
+
+    ``without`` is the name of that node.
+    """
     left, needed = able_voters(status) - {without}, voters // 2 + 1
     if not status.healthy:
         return status.outage_reason
@@ -56,7 +63,7 @@ def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
 
 
 def _check_witness_keeps_two_nodes(node_id: str, status: ClusterStatus) -> None:
-    """Raises ManagerError if only one voter with data and the witness would be left."""
+    """Raise ManagerError if removing this node would leave only one data voter and the witness."""
     witness = next((member.node_id for member in status.members if member.witness), None)
     if witness and node_id in status.data_voters and len(status.data_voters) == 2:
         raise ManagerError(
@@ -67,10 +74,10 @@ def _check_witness_keeps_two_nodes(node_id: str, status: ClusterStatus) -> None:
 
 
 class ClusterOperator:
-    """Operates a cluster from any machine that reaches its client ports.
+    """Operates a cluster from any machine that can reach its client ports.
 
-    It waits for as long as nodes make progress. ``timeout_s`` is the time that may pass without any,
-    and also limits the whole of ``await_ready``.
+    Its operations keep waiting for as long as the nodes make progress. ``timeout_s`` is how long
+    they wait without progress. For ``await_ready`` it is instead a limit on the total wait.
     """
 
     def __init__(
@@ -86,31 +93,35 @@ class ClusterOperator:
 
     @property
     def nodes(self) -> tuple[LocalNode, ...]:
-        """The nodes whose processes and files are local: none for a remote cluster."""
+        """The nodes whose processes and files are on this host. A remote cluster has none."""
         return ()
 
     def check_founded(self) -> None:
-        """Raises ManagerError if it is known that there is no cluster."""
+        """Raise ManagerError if no cluster has been created. Only a local manager can tell."""
 
     # ---- Status ----
 
     def status(self) -> ClusterStatus:
-        """The cluster as it is now. Takes some seconds if nodes hang."""
+        """Return the current status of the cluster. This takes a few seconds if nodes hang."""
         seen = query_nodes([(address, "") for address in self._endpoints])
         if not any(node.role for node in seen):
             seen = retry_overloaded(seen)
-        # Two addresses may lead to the same node.
+        # Remove duplicates by name, because two endpoints may lead to the same node.
         status = collect_status(
             list({node.node_id: node for node in seen if node.node_id}.values())
         )
-        # An endpoint that does not answer may be a node that has not joined yet.
+        # Also list the silent endpoints that are no member's address, named by their address. They
+        # may be nodes that have not joined yet.
         known = {node.address for node in status.nodes}
         unknown = [n for n in seen if not n.node_id and n.address not in known]
         nodes = [*status.nodes, *(replace(n, node_id=str(n.address)) for n in unknown)]
         return replace(status, nodes=tuple(sorted(nodes, key=lambda node: node.node_id)))
 
     def _await_election(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
-        """The status. If most nodes answer but the cluster does not serve, wait for an election."""
+        """Return the cluster's status, after waiting for an election that may be in progress.
+
+        It waits up to ELECTION_S, and only while most nodes answer but the cluster does not serve.
+        """
         deadline = self._clock() + ELECTION_S
         while not (status := get_status()).healthy and self._clock() < deadline:
             if 2 * sum(node.role is not None for node in status.nodes) <= len(status.nodes):
@@ -119,7 +130,11 @@ class ClusterOperator:
         return status
 
     def health(self) -> ClusterStatus:
-        """The status with its flaws. Takes up to LAG_S longer, to tell lag from a brief burst."""
+        """Return the cluster's status, including the list of its problems.
+
+        This takes up to LAG_S longer than ``status``, to tell a lagging node from a burst of
+        writes.
+        """
         status = self.status()
         committed, deadline = status.committed, self._clock() + LAG_S
         while status.has_lagging_node(committed) and self._clock() < deadline:
@@ -135,16 +150,18 @@ class ClusterOperator:
         within_s: float | None = None,
         check: Callable[[ClusterStatus], object] = lambda _: None,
     ) -> ClusterStatus:
-        """Wait until these nodes (None: all members) are ready: see ``ClusterStatus.unready_reasons``.
+        """Wait until these nodes are ready, or all members if ``node_ids`` is None.
 
-        ``check`` sees each status, and may raise an error to end the wait. Raises ManagerError after
-        ``within_s`` or this operator's timeout. With neither, it waits while nodes make progress.
+        ``ClusterStatus.unready_reasons`` defines "ready". ``check`` is called with each status, and
+        may raise an error to end the wait. Raises ManagerError after ``within_s``, which defaults
+        to this operator's ``timeout_s``. If both are None, it waits for as long as the nodes make
+        progress.
         """
         deadline = self._deadline(self._timeout_s if within_s is None else within_s)
         return self._await_ready_until(deadline, node_ids, progress, check)
 
     def _deadline(self, within_s: float | None = None) -> Deadline:
-        """A deadline that progress extends, unless ``within_s`` is given."""
+        """Return a fixed deadline of ``within_s``, or by default one that progress extends."""
         if within_s is None:
             return Deadline(self._clock, self._timeout_s)
         return Deadline(self._clock, within_s, limit_s=within_s)
@@ -163,7 +180,8 @@ class ClusterOperator:
             deadline.extend_on_progress(status)
             missing = status.unready_reasons(committed, node_ids)
             if not missing and not committed:
-                # Fix the goal: under load no secondary is ever fully caught up.
+                # The nodes must apply what is committed now. Keep this target fixed, because under
+                # load no secondary ever catches up with the latest commit index.
                 committed = status.committed
                 missing = status.unready_reasons(committed, node_ids)
             if not missing:
@@ -180,7 +198,7 @@ class ClusterOperator:
         time.sleep(POLL_S)
 
     def _timeout_hint(self, waiting: str) -> str:
-        """Where to look for the reason."""
+        """Return a sentence for a timeout error that tells the user where to look for the cause."""
         return "That node's log may say why."
 
     def monitor(
@@ -189,7 +207,7 @@ class ClusterOperator:
         stop: threading.Event | None = None,
         show: Callable[[ClusterStatus], object] | None = None,
     ) -> None:
-        """Report whatever changes for the better or the worse, until ``stop`` is set."""
+        """Report the cluster's health whenever it changes, until ``stop`` is set."""
         stop = stop or threading.Event()
         last_text, committed = "", 0
         while True:
@@ -211,7 +229,7 @@ class ClusterOperator:
     def failover(
         self, to: str | None = None, report: Report = print, progress: Report = silent
     ) -> None:
-        """Make ``to`` the primary, or without a name the voter that is most up to date."""
+        """Transfer leadership to the node ``to``, or by default to the most up-to-date voter."""
         status = self._require_primary()
         assert status.primary is not None
         if to == status.primary:
@@ -242,9 +260,9 @@ class ClusterOperator:
         *,
         force: bool = False,
     ) -> None:
-        """Remove a member from the cluster; its process then exits by itself.
+        """Remove a member from the cluster. Its process then exits by itself.
 
-        Only with ``force`` may that leave one voter with data and the witness.
+        A removal that would leave only one voter with data and the witness requires ``force``.
         """
         status = self._require_primary()
         is_here = any(node.node_id == node_id for node in self.nodes)
@@ -262,7 +280,7 @@ class ClusterOperator:
     def _remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
-        """Remove the member, unless that was done before."""
+        """Remove the member from the cluster, unless it is gone already."""
 
         def gone(status: ClusterStatus) -> bool:
             return bool(status.members) and status.member(node_id) is None
@@ -286,9 +304,10 @@ class ClusterOperator:
             raise ManagerError(f"{node_id} is not removed now: without it, {reason}")
 
     def _require_primary(self, otherwise: str = "") -> ClusterStatus:
-        """The status of a cluster with a primary. Raises ManagerError if there is none.
+        """Return the cluster's status. Raises ManagerError if there is no primary.
 
-        ``otherwise`` ends the message: what can be done without a primary.
+        ``otherwise`` is added to the error message, and says what the user can do without a
+        primary.
         """
         status = self._await_election(self.status)
         if not status.is_known:
@@ -304,7 +323,9 @@ class ClusterOperator:
                 f"the cluster does not serve: {status.stranded_reason}{otherwise}. See {manual_links.STRANDED}"
             )
         if not status.healthy or not status.members:
-            self.check_founded()  # only now: nodes that were started by hand have no record
+            # Check this only after asking the nodes, because nodes that were started by hand can
+            # serve without a cluster.json.
+            self.check_founded()
             if outage(status).code != Code.NO_MAJORITY:
                 raise ManagerError(
                     f"no primary is available: {status.outage_reason}. {manual_links.cluster_command('status')} says more"
@@ -323,7 +344,10 @@ class ClusterOperator:
         progress: Report,
         within_s: float | None = None,
     ) -> ClusterStatus:
-        """Send the primary a command, again while it is busy, and wait until ``done``."""
+        """Send a command to the primary, and wait until ``done`` is true of the cluster's status.
+
+        The command is retried while the primary is busy or unreachable, or changes.
+        """
         deadline = self._deadline(within_s)
         accepted = False
         while not done(status := self.status()):
@@ -364,7 +388,7 @@ class ClusterOperator:
 
     @property
     def restore_places(self) -> Sequence[Path]:
-        """The local directories that may have nodes' data and backups."""
+        """The local directories in which a point-in-time restore looks for data and backups."""
         return ()
 
     def restore_keys(
@@ -385,12 +409,15 @@ class ClusterOperator:
     def import_from_redis(
         self, source: str, report: Report = print, *, force: bool = False
     ) -> None:
-        """Import from a running Redis, which the URL ``source`` names, or from a file."""
+        """Import data from ``source``: the URL of a running Redis, or the path of a file."""
         nodes = [row.address for row in self._require_primary().live_data_nodes]
         import_export.import_data(source, nodes, current_login(), report, force=force)
 
     def repair_users(self, path: Path, report: Report = print) -> None:
-        """Set the users of an ACL file without a login. Needs ``use_cluster_secret``."""
+        """Set the users of an ACL file, authenticating with the cluster secret instead of a login.
+
+        Call ``use_cluster_secret`` first.
+        """
         acl_users.repair_users(path, self._require_primary(), report)
 
     @old_keywords(OPERATOR_KEYWORDS)
@@ -403,18 +430,22 @@ class ClusterOperator:
         migrate.roll_back_migration(target, self._source_cluster(), report)
 
     def _source_cluster(self) -> SourceCluster:
-        """All nodes with data that answer. Raises ManagerError if there is no primary."""
+        """Return a migration source made of all data nodes that answer.
+
+        Raises ManagerError if there is no primary.
+        """
         rows = self._require_primary().live_data_nodes
-        rows.sort(key=lambda row: row.role == "PRIMARY")  # it has enough to do
+        # Put the primary last, so that the migration's reads don't add to its load.
+        rows.sort(key=lambda row: row.role == "PRIMARY")
         return SourceCluster([row.address for row in rows], current_login())
 
     def backup_from_survivor(
         self, node: str, path: Path, report: Report = print, progress: Report = silent
     ) -> None:
-        """Write all that one node has to a file, its whole log included. Needs no majority.
+        """Back up one node's state and its whole log to a file. This needs no majority.
 
-        ``node`` is a name or HOST:PORT. Raises ConfigError for an address without a port, say, and
-        ManagerError for a name that no node has.
+        ``node`` is a name or HOST:PORT. Raises ConfigError for a malformed address, and
+        ManagerError for an unknown name.
         """
         found = backups.receive_backup(self._address_of(node), path, progress, whole=True)
         report(

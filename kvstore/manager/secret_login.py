@@ -1,7 +1,7 @@
-"""``ClusterSecret``: lets a tool in at a node's peer port, whatever the users are.
+"""``ClusterSecret``: authenticates a tool at a node's peer port, without any ACL user.
 
-The tool proves the secret as a joining node does, and the node proves it in turn. The secret itself
-never travels. ``kvstore/manager/node_client.py`` finds the port and reads the reply.
+The tool and the node each prove that they know the cluster secret, as when a node joins. The secret
+itself is never sent. ``kvstore/manager/node_client.py`` finds the port and parses the reply.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from raft.transport.admin_requests import send_admin_request
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.tls import CertificateError, Certificates, TlsFiles
 
-_CALLER: Final = "kv-cluster"  # as the nodes' logs name a caller with a wrong secret
+# The name under which this tool introduces itself. A node logs it if the secret is wrong.
+_CALLER: Final = "kv-cluster"
 
 
 class ClusterSecret:
-    """The secrets in a copy of the nodes' cluster secret file."""
+    """Sends admin requests that are authenticated with a copy of the nodes' cluster secret file."""
 
     def __init__(self, path: Path) -> None:
         """Read the file. Raises ManagerError."""
@@ -38,9 +39,10 @@ class ClusterSecret:
             raise ManagerError(f"{path} is no cluster secret file: {error}") from None
 
     def request(self, peer_address: Address, line: str, tls: Login, timeout_s: float) -> bytes:
-        """Send an admin request with the TLS files of ``tls``, and return the reply.
+        """Send an admin request to a peer port, and return the reply.
 
-        Raises OSError, FrameError, its subclass PeerAuthError, or ManagerError for a bad TLS file.
+        Only the TLS files of the login ``tls`` are used. Raises OSError, FrameError or its subclass
+        PeerAuthError, or ManagerError for a bad TLS file.
         """
         certificates = None
         if tls.certificate is not None:

@@ -1,8 +1,8 @@
 """Collects the status of a cluster from its nodes' client ports.
 
-``CLUSTER`` tells how a node is, which other members there are, and which of them it reaches.
-``kvstore/health/cluster_checks.py`` assesses the answers, and ``kvstore/manager/status_table.py``
-shows the result to people.
+A node's reply to ``CLUSTER`` has its own state, the other members, and which of them it can reach.
+``kvstore/health/cluster_checks.py`` assesses the replies, and ``kvstore/manager/status_table.py``
+displays the result.
 """
 
 from __future__ import annotations
@@ -19,12 +19,17 @@ from kvstore.health.reports import MemberReport, NodeReport
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node
 from kvstore.settings.address import Address
 
-PATIENT_TIMEOUT_S: Final = 3.0  # for an overloaded node, if no primary has answered
-NodeRow, MemberRow = NodeReport, MemberReport  # as pickles of 0.5.0 and 0.6.0 name them
+# The longer timeout for fetching the member list, and for asking an overloaded node again.
+PATIENT_TIMEOUT_S: Final = 3.0
+# Objects pickled by versions 0.5.0 and 0.6.0 refer to the two classes by these names.
+NodeRow, MemberRow = NodeReport, MemberReport
 
 
 def collect_status(seen: Sequence[NodeReport], cluster_id: str | None = None) -> ClusterStatus:
-    """The status of the cluster to which these nodes belong, with its members on other hosts."""
+    """Return the status of the whole cluster, given the reports of some of its nodes.
+
+    Members that are missing from ``seen``, such as those on other hosts, are queried here.
+    """
     rows, has_waited = list(seen), False
     while True:
         primary = find_primary(rows, cluster_id)
@@ -45,7 +50,7 @@ def collect_status(seen: Sequence[NodeReport], cluster_id: str | None = None) ->
 
 
 def retry_overloaded(rows: Sequence[NodeReport]) -> list[NodeReport]:
-    """The rows, after the overloaded nodes were asked again with more patience."""
+    """Ask the overloaded nodes again with a longer timeout, and return all reports, updated."""
 
     def retry(node: NodeReport) -> NodeReport:
         if node.overloaded:
@@ -60,7 +65,10 @@ def retry_overloaded(rows: Sequence[NodeReport]) -> list[NodeReport]:
 
 
 def query_nodes(targets: Collection[tuple[Address, str]]) -> list[NodeReport]:
-    """The rows of the nodes at these addresses, asked all at once. An empty name fits any node."""
+    """Query these nodes in parallel, and return a report for each.
+
+    A target is an address and the name of the node expected there. An empty name accepts any node.
+    """
     with ThreadPoolExecutor(len(targets), thread_name_prefix="ask") as pool:
         return list(pool.map(lambda target: _query_node(*target), targets))
 
@@ -84,7 +92,7 @@ def _query_node(address: Address, node_id: str) -> NodeReport:
 
 
 def _members_known_to(address: Address) -> tuple[MemberReport, ...]:
-    """The members that the node at this address names; none if it does not answer."""
+    """Ask the node at this address for the cluster's members. Return () if it does not answer."""
     with suppress(OSError, ValueError):
         members = query_node(address, "CLUSTER", PATIENT_TIMEOUT_S).get("members")
         if isinstance(members, list):

@@ -1,4 +1,4 @@
-"""The status as a table for people. It has 80 columns at most."""
+"""Renders the cluster's status as a table that fits a terminal of 80 columns."""
 
 from __future__ import annotations
 
@@ -27,27 +27,28 @@ _BAD: Final = "red"
 
 
 def render_status(status: ClusterStatus, width: int) -> Group:
-    """The table, the problems, the verdict, and what to do about it."""
+    """Render the table of nodes, the problems, the overall health, and advice on what to do."""
     return Group(
         _render_table(status, width),
         *map(_text, _status_hints(status)),
-        *problem_lines(each for each in status.problems if each.nodes),  # the headline has the rest
+        # Problems that concern no particular node are shown in the headline instead.
+        *problem_lines(each for each in status.problems if each.nodes),
         *headline_lines(cluster_headline(status)),
         *map(_Unwrapped, _advice(status)),
     )
 
 
 def render_stopped(status: ClusterStatus, width: int) -> Group:
-    """The table and the verdict for nodes that were all stopped on purpose."""
+    """Render the table of nodes and a one-line summary, for nodes that were stopped on purpose."""
     verdict = _text("Not healthy: all nodes here are stopped.", style=_DOUBTFUL)
     return Group(_render_table(status, width), verdict)
 
 
 def _render_table(status: ClusterStatus, width: int) -> Table:
-    """A row for each node.
+    """Render a table with a row for each node.
 
-    The table fits into ``width`` columns, if these are at least 80: when space is short the
-    addresses go first, then the middle of long names.
+    The table fits into ``width`` columns if ``width`` is at least 80. When space is short, the
+    address column is dropped first, and then long names are shortened in the middle.
     """
     address_column = "address" if len({node.host for node in status.nodes}) > 1 else "port"
     rows = [_cells(node, address_column) for node in status.nodes]
@@ -67,7 +68,7 @@ def _render_table(status: ClusterStatus, width: int) -> Table:
 
 
 class _Unwrapped(NamedTuple):
-    """A line with a command to copy, which only the terminal may wrap."""
+    """A line that rich must not wrap, because it holds a command or a link for the user to copy."""
 
     text: str
 
@@ -76,7 +77,7 @@ class _Unwrapped(NamedTuple):
 
 
 def _text(text: str, style: str = "") -> Text:
-    """Text that is shown as it is: without markup, and with control characters escaped."""
+    """Return rich text that is shown literally: without markup, and with control codes escaped."""
     return Text(escaped(text), style=style)
 
 
@@ -86,7 +87,10 @@ def health_summary(status: ClusterStatus) -> Text:
 
 
 def headline_lines(line: str) -> list[Text]:
-    """A headline, with the tolerance on a line of its own: scripts search for it, so it must not wrap."""
+    """Split the health summary into lines, so that "X is primary; ..." begins its own line.
+
+    That sentence says how many failures are tolerated. Scripts search for it, so it must not wrap.
+    """
     parts = re.split(r"(?<=\.) (?=\S+ is primary; )", line)
     return [_text(part, style=_verdict_colour(line)) for part in parts]
 
@@ -96,7 +100,7 @@ def _verdict_colour(line: str) -> str:
 
 
 def problem_lines(problems: Iterable[Problem]) -> Iterator[Text]:
-    """Two lines for each problem: what is wrong; and its code, age and cure."""
+    """Yield two lines for each problem: its description, and then its code, age and remedy."""
     colours = {Severity.CRITICAL.value: _BAD, Severity.WARNING.value: _DOUBTFUL}
     for each in problems:
         age = (
@@ -110,7 +114,7 @@ def problem_lines(problems: Iterable[Problem]) -> Iterator[Text]:
 
 
 def _advice(status: ClusterStatus) -> list[str]:
-    """Where to read what to do, if anything is wrong."""
+    """Return lines that point to the manual's troubleshooting advice, if anything is wrong."""
     if status.is_unreachable:
         return [
             "Ask another node of the cluster: --endpoints HOST:PORT",
@@ -123,7 +127,7 @@ def _advice(status: ClusterStatus) -> list[str]:
 
 
 def _status_hints(status: ClusterStatus) -> list[str]:
-    """Hints for a person besides the numbers and the problems, a sentence each."""
+    """Return the informational sentences below the table, such as the age of the last backup."""
     remarks = []
     unmanaged = [n.node_id for n in status.nodes if n.managed and n.role and n.pid is None]
     if status.stranger:
@@ -147,7 +151,10 @@ def _status_hints(status: ClusterStatus) -> list[str]:
 
 
 def _backup_remark(status: ClusterStatus) -> str:
-    """The age of the last good backup. Nodes with a folder each know different ones."""
+    """Return a sentence with the age of the newest good backup that any node knows of.
+
+    The nodes know of different backups if each has its own backup directory.
+    """
     ages_s = [n.backup_age_seconds for n in status.nodes if n.backup_age_seconds is not None]
     if not ages_s:
         return "No node that answers knows of a good backup yet."
@@ -158,7 +165,7 @@ def _backup_remark(status: ClusterStatus) -> str:
 
 
 def _cells(node: NodeReport, address_column: str) -> dict[str, str]:
-    """The node's row, by column. A cell is empty if its value is not known."""
+    """Return the cells of the node's table row, by column name. An unknown value is ""."""
     numbers = {
         "term": node.term,
         "commit": node.commit_index,
@@ -184,7 +191,7 @@ def _cells(node: NodeReport, address_column: str) -> dict[str, str]:
 
 
 def _role_cell(node: NodeReport) -> str:
-    """The node's role, or what is wrong with it, in a word or two."""
+    """Return the text for the "role" column: the role, or a state such as "loading 40%"."""
     if node.removed:
         return "removed"
     if node.loading is not None:
@@ -202,7 +209,7 @@ def _role_cell(node: NodeReport) -> str:
 
 
 def _style(node: NodeReport, status: ClusterStatus) -> str:
-    """The colour of the row, which repeats what the words say."""
+    """Return the style of the node's row. The colour only repeats what the text says."""
     if node.problem:
         return _DOUBTFUL if node.is_unreachable_learner else _BAD
     if node.node_id == status.primary:
@@ -220,7 +227,7 @@ def _compact_number(number: int) -> str:
 
 
 def format_duration(seconds: int) -> str:
-    """The two largest units: 12d5h, 3h20m, 5m1s."""
+    """Format a duration with its two largest units: 12d5h, 3h20m, 5m1s."""
     minutes, hours, days = seconds // 60, seconds // 3600, seconds // 86400
     if days:
         return f"{days}d{hours % 24}h"
@@ -233,13 +240,13 @@ def format_duration(seconds: int) -> str:
 
 
 def _excess_width(columns: Mapping[str, Sequence[str]], width: int) -> int:
-    """How many characters the columns, with a blank between them, are wider than ``width``."""
+    """Return by how many characters the columns, separated by one space, exceed ``width``."""
     widths = [max(map(len, (name, *cells))) for name, cells in columns.items()]
     return sum(widths) + len(widths) - 1 - width
 
 
 def _elide_middle(name: str, width: int) -> str:
-    """The name without its middle: names of one cluster mostly differ at their ends."""
+    """Shorten a name by cutting out its middle, because node names mostly differ at the end."""
     if len(name) <= width:
         return name
     end = (width - 1) * 2 // 3

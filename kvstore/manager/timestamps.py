@@ -15,7 +15,7 @@ TIME_FORMAT_HINT: Final = (
 
 
 def parse_time(text: str, now: datetime) -> datetime:
-    """Parse a time or "5m ago". Without a zone it is local time. Raises ValueError."""
+    """Parse a time such as "10:32" or "5m ago". The default zone is local. Raises ValueError."""
     text = text.strip()
     try:
         if text.endswith("ago"):
@@ -23,8 +23,8 @@ def parse_time(text: str, now: datetime) -> datetime:
         if re.fullmatch(r"\d?\d:\d\d([:Z+-].*)?", text):
             text = f"0{text}" if text[1] == ":" else text
             zone = time.fromisoformat(text).tzinfo
-            text = f"{now.astimezone(zone):%Y-%m-%d} {text}"  # today there
-        if ":" in text:  # a date alone is not enough
+            text = f"{now.astimezone(zone):%Y-%m-%d} {text}"  # Add today's date in that zone.
+        if ":" in text:  # Reject a date without a time of day.
             return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):
         pass
@@ -42,5 +42,5 @@ def to_unix_ms(when: datetime) -> int:
 
 
 def format_time(unix_ms: int) -> str:
-    """A time in full: 2026-12-23 10:32:07.250 +01:00. ``--at`` reads it back."""
+    """Format a time as "2026-12-23 10:32:07.250 +01:00", a form that ``--at`` accepts."""
     return local_datetime(unix_ms).isoformat(" ", "milliseconds")

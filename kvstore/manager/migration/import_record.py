@@ -1,7 +1,8 @@
-"""The record of what was imported from Redis, so that the next import is incremental.
+"""The record of what was imported from Redis, which makes the next import incremental.
 
-The file is an SQLite database with a row for each key. It survives a crash at any time: each write
-to the cluster is recorded as pending before, and its outcome after.
+The file is an SQLite database with a row for each key. The import may crash at any time, because
+each write to the cluster is recorded twice: as pending before it is sent, and with its outcome
+afterwards.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ CREATE TABLE IF NOT EXISTS key(
     PRIMARY KEY (database, key)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS coming(database INTEGER NOT NULL, key BLOB NOT NULL, digest BLOB NOT NULL);
 """
-# Folds in the writes that were in flight when the last import stopped.
+# The table ``coming`` has the writes that were in flight when the last import stopped. This moves
+# their digests into the column ``coming`` of the table ``key``.
 _MERGE_PENDING_SQL: Final = """
 INSERT INTO key SELECT database, key, 0, x'', 0, 0, digest FROM coming WHERE true
     ON CONFLICT (database, key) DO UPDATE SET coming = excluded.coming;
@@ -33,20 +35,28 @@ _PAGE_KEYS: Final = 500
 class ImportedKey(NamedTuple):
     """The record of one imported key."""
 
-    digest: bytes = b""  # of its value in Redis
+    digest: bytes = b""  # the digest of the value that was imported
     expires_at_ms: int = 0  # Unix time; 0: it does not expire
-    version: int = 0  # that it got here; 0: none yet
-    pending_digest: bytes = b""  # of a value that may or may not have been written here
+    version: int = 0  # the key's version in this cluster after the import; 0 if not imported yet
+    # The digest of a value that an interrupted import may or may not have written to this cluster.
+    pending_digest: bytes = b""
 
 
 class ImportRecord:
-    """The rows of one import file. ``unseen_keys`` refers to the run that opened it."""
+    """The SQLite file that records which keys were imported from one Redis.
+
+    Each instance is one run of the import, and tracks which keys that run has seen in Redis.
+    """
 
     def __init__(self, path: Path, process: str) -> None:
-        """``process`` has the ids of the running Redis, or of all its masters. Raises OSError or sqlite3.Error."""
-        os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))  # it has names of keys
+        """Open or create the file. Raises OSError or sqlite3.Error.
+
+        ``process`` has the run ids of the source's masters, separated by spaces.
+        """
+        os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))  # private, since it holds key names
         self._db = sqlite3.connect(path, timeout=0)
-        # One import at a time. It also lets WAL do without shared memory, which some disks lack.
+        # The exclusive lock allows only one import at a time. It also lets WAL mode work without
+        # shared memory, which some file systems don't support.
         self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
         try:
             self._db.execute("PRAGMA journal_mode = WAL")
@@ -55,7 +65,8 @@ class ImportRecord:
                 raise OSError(f"another import is at work on {path}") from error
             raise
         self._db.execute("PRAGMA synchronous = NORMAL")
-        # Keys come in no order, so each one changes a page of its own. A checkpoint copies them all.
+        # Checkpoint less often than by default. Keys arrive in random order, so nearly every key
+        # dirties a different page, and each checkpoint has to copy all dirty pages.
         self._db.execute("PRAGMA wal_autocheckpoint = 10000")
         self._db.executescript(f"{_SCHEMA} BEGIN; {_MERGE_PENDING_SQL} COMMIT")
         (last,) = self._db.execute("SELECT ifnull(max(run), 0) FROM key").fetchone()
@@ -70,13 +81,16 @@ class ImportRecord:
         self._db.close()
 
     def mark_complete(self) -> None:
-        """Record that this run has seen all keys: the next one is compared with it."""
+        """Record that this run has seen all keys, by saving the source's run ids."""
         with self._db:
             self._db.execute("DELETE FROM source")
             self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
 
     def is_same_source(self, process: str) -> bool:
-        """Whether all keys came from these Redis processes. Another process may have lost keys."""
+        """Return whether all run ids in ``process`` were already there at the last complete import.
+
+        A new run id means that a master was restarted or replaced, and may have lost keys.
+        """
         return {*process.split()} <= self._known
 
     def databases(self) -> set[int]:
@@ -88,7 +102,7 @@ class ImportRecord:
         return self._db.execute("SELECT 1 FROM key WHERE version LIMIT 1").fetchone() is not None
 
     def load_and_mark_seen(self, database: int, keys: Sequence[bytes]) -> dict[bytes, ImportedKey]:
-        """The records of these keys, which are marked as still in Redis."""
+        """Return the records of these keys, and note that this run has seen the keys in Redis."""
         marks = ",".join("?" * len(keys))
         found = self._db.execute(
             "SELECT key, digest, deadline_ms, version, coming FROM key"
@@ -103,8 +117,9 @@ class ImportRecord:
         return {key: ImportedKey(*row) for key, *row in found}
 
     def record_pending(self, database: int, digests: Mapping[bytes, bytes]) -> None:
-        """Record that values with these digests may be written, until ``record_imported``."""
-        # The keys are unordered. Writing them into the key table twice would take twice as long.
+        """Record that values with these digests are about to be written to the cluster."""
+        # Append to a separate table, which is cheap. Updating the key table in random order both
+        # before and after each write would take twice as long.
         with self._db:
             self._db.executemany(
                 "INSERT INTO coming VALUES (?, ?, ?)",
@@ -127,8 +142,11 @@ class ImportRecord:
             )
 
     def unseen_keys(self, database: int) -> Iterator[dict[bytes, ImportedKey]]:
-        """The keys that this run has not seen, in pages. They may be dropped meanwhile."""
-        last: bytes | int = 0  # for sqlite any number is before all blobs
+        """Yield, in pages, the recorded keys that this run has not seen in Redis.
+
+        The caller may ``drop`` keys between pages.
+        """
+        last: bytes | int = 0  # In SQLite, a number sorts before every blob.
         while rows := self._db.execute(
             "SELECT key, digest, deadline_ms, version, coming FROM key"
             " WHERE database = ? AND run < ? AND key > ? ORDER BY key LIMIT ?",

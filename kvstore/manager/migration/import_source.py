@@ -1,8 +1,10 @@
-"""The source of an import: one Redis, or all shards of a Redis Cluster.
+"""The source of an import: a single Redis, or all shards of a Redis Cluster.
 
-Rule 1: a key that exists throughout is seen, even if its slot moves to another shard meanwhile, or
-a shard fails over. All keys are then scanned again.
-Rule 2: a server that may not show all keys is refused, or a warning says what may be missing.
+Rule 1: the scan finds every key that exists throughout the import. If a slot moves to another shard
+meanwhile, or a shard fails over, all keys are scanned again.
+
+Rule 2: a server that may not show all keys, such as a proxy or a replica, is either refused or
+causes a warning about what may be missing.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 SCAN_PASSES_MAX: Final = 10
-# A server with at least this many keys whose SCAN shows less than half of them hides the others, as
-# some proxies do.
+# Some proxies show only part of the keys in SCAN. A server is refused if SCAN returns less than
+# half of the keys that INFO counts. The check applies only from this many keys on.
 HIDDEN_KEYS_CHECK_MIN: Final = 100
 
 
@@ -29,7 +31,7 @@ class ShardScan(NamedTuple):
     """A scan of one server's keys, page by page."""
 
     title: str
-    keys_count: int  # about so many
+    keys_count: int  # an estimate, for the progress bar
     pages: Iterator[list[bytes]]
 
 
@@ -40,11 +42,13 @@ class ImportSource(ShardRouter, KeyReader):
         """Connect to the source. Raises ManagerError or OSError."""
         first = connect_redis(url, "--from: there is no such file, and")
         self.address = first.address
-        self.cluster_id = first.cluster_id()  # None: a Redis
+        self.cluster_id = first.cluster_id()  # None unless the source is a KV Store
         self._report = report
         self._database = 0
         self._is_interrupted = False  # whether a scan stopped before it had seen all keys
-        # Only a master deletes expired keys when SCAN meets them. Others go on to count them.
+        # Whether the source's key count may include expired keys that SCAN does not return. A Redis
+        # master deletes them during SCAN, but a Redis replica or a KV Store node goes on counting
+        # them.
         self._counts_expired = self.cluster_id is not None
         try:
             super().__init__(first, "Redis")
@@ -55,14 +59,14 @@ class ImportSource(ShardRouter, KeyReader):
             raise
 
     def _query_shards(self) -> list[Shard]:
-        # Every node of a store like this one serves all keys.
+        # Treat a KV Store cluster as one shard, because each of its nodes serves all keys.
         return super()._query_shards() if self.cluster_id is None else self._single_shard()
 
     def _on_connect(self, redis: RedisConnection) -> None:
         redis.select(self._database)
 
     def _check_replica(self, redis: RedisConnection) -> None:
-        """Raises ManagerError for a replica that has lost its master; warns about any other."""
+        """Warn if the source is a replica. Raise ManagerError if its link to its master is down."""
         info = redis.info("replication")
         if info.get("role") != "slave":
             return
@@ -80,16 +84,16 @@ class ImportSource(ShardRouter, KeyReader):
 
     @property
     def addresses(self) -> list[Address]:
-        """The address that was named, then all others of its cluster."""
+        """The address that the user gave, followed by those of the source's other nodes."""
         nodes = [Address(node.host, node.port) for shard in self.shards for node in shard.nodes]
         return [*dict.fromkeys([self.address, *nodes])]
 
     def run_ids_text(self) -> str:
-        """The masters' run ids. After a restart, a master may have lost keys."""
+        """Return the masters' run ids as one string, which changes if a master restarts."""
         return " ".join(sorted(self.run_ids()))
 
     def evicted_count(self) -> int:
-        """How many keys the masters have deleted because their memory was full."""
+        """Return how many keys the masters have evicted since they were started."""
         return sum(int(redis.info("stats").get("evicted_keys", 0)) for redis in self.masters())
 
     def function_dumps(self) -> list[Reply]:
@@ -114,17 +118,17 @@ class ImportSource(ShardRouter, KeyReader):
             redis.select(database)
 
     def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
-        """The replies, each from the shard that has the key."""
+        """Send each request to the shard that has its key, and return the replies in order."""
         return iter(self._execute([(argv[-1], encode_request(argv)) for argv in requests]))
 
     def sample_keys(self) -> list[bytes]:
-        """A few keys of the selected database."""
+        """Return the first page of keys that SCAN finds in the selected database."""
         return next((page for redis in self.masters() for page in redis.scan_pages() if page), [])
 
     def scans(self) -> Iterator[ShardScan]:
-        """Scan the database shard by shard, and repeat if the topology changed meanwhile.
+        """Yield a scan for each shard, and repeat them all if the topology changed meanwhile.
 
-        Raises ManagerError, or NoPrimaryError if a shard stays away.
+        Raises ManagerError if it keeps changing, or NoPrimaryError if a shard stays down.
         """
         for _ in range(SCAN_PASSES_MAX):
             self._is_interrupted = False
@@ -171,7 +175,7 @@ class ImportSource(ShardRouter, KeyReader):
             self._report(f"{address} has {pluralize(seen, 'key')}.")
 
     def _key_count(self, address: Address) -> int:
-        """A master's key count in this database; 0 if it does not answer now."""
+        """Return a master's key count in the selected database, or 0 if it does not answer."""
         try:
             return self._connection_to(address).databases().get(self._database, 0)
         except (OSError, KVError) as error:
@@ -180,7 +184,7 @@ class ImportSource(ShardRouter, KeyReader):
             return 0
 
     def _migrating_slots(self) -> str:
-        """A description if a slot is migrating, so that its keys are on two shards; else ""."""
+        """Return a message if a slot is migrating or a master is down, or else ""."""
         if not self.is_cluster:
             return ""
         for address in self._master_addresses():

@@ -20,22 +20,29 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 
 NAMED_MAX: Final = 5
-# The stores' clocks differ a little, and this one's may be corrected.
+# Expiry times this close count as equal, because the two stores' clocks differ a little, and this
+# cluster's clock may be corrected during the migration.
 EXPIRY_TOLERANCE_MS: Final = 1000
 _SET: Final = b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
-_EXPIRING_HASHES: Final = (24, 25)  # the first bytes of dumps that not every store reads
+# The RDB type bytes of hashes whose fields expire. Not every target can RESTORE such a dump, so
+# these hashes are recreated with ordinary commands.
+_EXPIRING_HASHES: Final = (24, 25)
 
 
 class KeyCopy(NamedTuple):
     """A key's value and expiry. ``KeyCopy()`` stands for a missing key."""
 
     string: bytes | None = None
-    dump: bytes = b""  # of any other type
+    dump: bytes = b""  # the DUMP payload, if the value is not a string
     expires_ms: int = 0  # Unix time; 0: never
 
     @classmethod
     def from_reply(cls, value: Reply, expires_ms: int) -> KeyCopy:
-        """From a value, or a dump inside a list, and the reply of PEXPIRETIME."""
+        """Build a ``KeyCopy`` from a reply with the value, and the reply of PEXPIRETIME.
+
+        ``value`` is bytes for a string, a list with one DUMP payload for any other type, and None
+        for a missing key.
+        """
         if value is None:
             return NO_KEY
         ends_ms = max(expires_ms, 0)
@@ -44,9 +51,10 @@ class KeyCopy(NamedTuple):
         return cls(cast(bytes, value), b"", ends_ms)
 
     def is_equivalent(self, other: KeyCopy) -> bool:
-        """Whether both are equal. A key that is just expiring may be gone from one store only.
+        """Return whether both copies have the same value and about the same expiry.
 
-        Raises RdbError if one can't be read.
+        A key that is expiring right now also matches a missing key, because one store may have
+        deleted it already. Raises RdbError if a dump can't be decoded.
         """
         if self == other:
             return True
@@ -60,13 +68,13 @@ class KeyCopy(NamedTuple):
         if self.dump and other.dump:
             try:
                 return _digest(self.dump) == _digest(other.dump)
-            except UnsupportedTypeError:  # as some stores have more of them
+            except UnsupportedTypeError:  # The target's value has a type that we don't have.
                 return False
         return self[:2] == other[:2]
 
     def requests(self, key: bytes) -> list[bytes]:
-        """The RESP requests that recreate the key. Each must be answered before the next is sent."""
-        if self.string is not None and not self.expires_ms:  # as most keys are, so this is quick
+        """Return the RESP requests that recreate the key. They must not be pipelined."""
+        if self.string is not None and not self.expires_ms:  # Fast path for the most common case.
             return [_SET % (len(key), key, len(self.string), self.string)]
         return [encode_request([*map(to_bytes, argv)]) for argv in self._commands(key)]
 

@@ -1,15 +1,18 @@
 """Live migration of all keys to another store, such as a Redis Cluster, and its rollback.
 
-Rule 1: state is copied, not commands. A key that changes meanwhile is copied again. So copying is
-idempotent, and the command may stop at any time and start again.
-Rule 2: a key counts as migrated once both stores were seen to have the same value. If it changes
-after that, the target has to accept it once more. Comparing it again would take too long while
+Rule 1: values are copied, not commands. A key that changes during the migration is copied again. So
+copying is idempotent, and the migration may be interrupted and restarted at any time.
+
+Rule 2: after the first copy, every key is compared between the two stores. A key that changes after
+its comparison is copied again, but not compared again, because that would take too long while
 writes are paused.
-Rule 3: writes pause for a second at most, and the pause expires by itself. The log records whether
-the keys have migrated (``kvstore/state/migration.py``), and only if no write has come since the
-pause.
-Rule 4: no failure after that lets keys be written to the target again. Applications write there by
-then.
+
+Rule 3: each attempt at the cutover pauses writes for a second at most, and the pause expires by
+itself. The cutover is an entry in the Raft log (``kvstore/state/migration.py``), and succeeds only
+if writes have not resumed since the pause began.
+
+Rule 4: after the cutover, no failure or retry makes this tool copy keys to the target again,
+because applications are writing there by then.
 """
 
 from __future__ import annotations
@@ -31,7 +34,9 @@ from kvstore.manager.migration.target_store import MARKER_KEY, TargetStore
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 WRITE_PAUSE_MS: Final = 1000
-CATCH_UP_ROUND_S_MAX: Final = 0.25  # a round this short can be repeated while writes are paused
+# Writes are paused for the cutover only after a round of copying changed keys took less than this.
+# The last round, which runs during the pause, is then likely to be short too.
+CATCH_UP_ROUND_S_MAX: Final = 0.25
 ROUNDS_MAX: Final = 100
 CUTOVER_ATTEMPTS_MAX: Final = 10
 _TOO_MANY_WRITES: Final = (
@@ -42,7 +47,8 @@ _TOO_MANY_WRITES: Final = (
 def migrate_keys(url: str, source: SourceCluster, report: Report, *, dry_run: bool = False) -> None:
     """Copy all keys to the store that the URL names, and cut over to it.
 
-    With ``dry_run`` nothing is written. Raises ManagerError, also if something does not fit.
+    With ``dry_run``, only run the preflight checks. Raises ManagerError if a check or the migration
+    fails.
     """
     report = safe_printer(report)
     with ExitStack() as to_close:
@@ -71,9 +77,10 @@ def migrate_keys(url: str, source: SourceCluster, report: Report, *, dry_run: bo
 
 
 def roll_back_migration(url: str, source: SourceCluster, report: Report) -> None:
-    """Serve the keys here again. Raises ManagerError if the target has changed since.
+    """Undo a migration, so that this cluster serves its keys again.
 
-    All keys are compared. Meanwhile the target's own counters say whether a write has come.
+    Raises ManagerError if the target was written to since the cutover. To find that out, all keys
+    are compared, and the target's write counters must not change during the comparison.
     """
     report = safe_printer(report)
     with ExitStack() as to_close:
@@ -129,7 +136,7 @@ class _Migration:
                 stopped_s = self._cut_over(processes)
                 break
             except (StaleComparisonError, OSError) as error:
-                # An OSError can only come from the target.
+                # An OSError must be from the target, because the source retries its own.
                 why = f"the target fails: {error}" if isinstance(error, OSError) else error
                 self._report(f"All keys are compared again, as {why}.")
         self._report(
@@ -145,13 +152,13 @@ class _Migration:
             )
 
     def compare_all(self) -> None:
-        """Record which keys differ, or are in one store only."""
+        """Compare all keys of both stores, and add those that differ to ``differing_keys``."""
         self._process_pages(
             "compared", chain(self._source.scan_pages(), self._target_only_keys()), self._compare
         )
 
     def _target_only_keys(self) -> Iterator[Mapping[bytes, KeyCopy]]:
-        """The keys that the target alone has."""
+        """Yield pages of the keys that only the target has, each with the value "missing"."""
         for names in self._target.scan_pages():
             yield from self._source.read(self._source.missing_keys(names))
 
@@ -173,7 +180,10 @@ class _Migration:
         self.differing_keys |= self._target.differing_keys(source_keys)
 
     def _recopy_differing(self) -> None:
-        """Copy the differing keys again: most had only changed. Raises ManagerError if one still differs."""
+        """Copy the differing keys again, and raise ManagerError if one still differs.
+
+        Most of them differ only because a client changed them after the first copy.
+        """
         keys, self.differing_keys = self.differing_keys, set()
         for source_keys in self._source.read(keys):
             self._target.write(source_keys)
@@ -189,7 +199,7 @@ class _Migration:
             self._target.write(source_keys)
 
     def _catch_up(self) -> None:
-        """Copy changes until a round is short. Raises ManagerError if none is."""
+        """Copy changed keys in rounds until a round is quick. Raises ManagerError if none is."""
         for _ in range(ROUNDS_MAX):
             began_s = time.monotonic()
             self._copy(self._source.take_changed_keys())
@@ -198,10 +208,11 @@ class _Migration:
         raise ManagerError(_TOO_MANY_WRITES)
 
     def _cut_over(self, processes: Collection[str]) -> float:
-        """Pause writes, copy the last changes, and switch to the target. Returns the pause's length.
+        """Pause writes, copy the last changes, and switch to the target.
 
-        Raises StaleComparisonError if the target's run ids are no longer ``processes``: new masters
-        may lack keys.
+        Returns the length of the pause in seconds. ``processes`` are the run ids that the target's
+        masters had before the comparison. Raises StaleComparisonError if they have changed, because
+        a new master may lack keys.
         """
         for _ in range(CUTOVER_ATTEMPTS_MAX):
             self._target.await_replicas()
@@ -211,7 +222,7 @@ class _Migration:
                 stop = cast(bytes, self._source.ask("HANDOVER", "STOP", WRITE_PAUSE_MS))
                 self._copy(self._source.take_changed_keys())
                 self._target.restore_functions(cast(bytes, self._source.ask("FUNCTION", "DUMP")))
-                # Other databases may have got keys meanwhile.
+                # Only database 0 is migrated. Check again that no client has used another one.
                 if others := other_databases_problem(self._source.migration_info()):
                     raise ManagerError(others)
                 if self._target.run_ids() != processes:
@@ -221,7 +232,7 @@ class _Migration:
                     self._source.ask("HANDOVER", "FINISH", stop, shards)
                     return time.monotonic() - began_s
             except MismatchError:
-                continue  # it took too long, and writes go on
+                continue  # The pause expired before FINISH, and writes have resumed.
             except BaseException:
                 self._source.ask("HANDOVER", "END")
                 raise

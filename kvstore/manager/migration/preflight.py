@@ -12,7 +12,7 @@ from kvstore.manager.migration.target_store import TargetStore
 from kvstore.text import manual_links
 from kvstore.text.progress_reports import pluralize
 
-OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
+OLDEST_VERSION: Final = (7, 0)  # the oldest Redis that accepts our DUMP payloads
 
 
 class PreflightReport(NamedTuple):
@@ -59,7 +59,10 @@ def run_preflight(
 
 
 def unreachable_target_host(here: str, targets: Iterable[str]) -> str:
-    """A loopback host among the targets, if this cluster serves other machines; else ""."""
+    """Return a loopback host among ``targets`` that remote clients could not reach, or "".
+
+    ``here`` is this cluster's host. If it is a loopback address too, all clients are local.
+    """
     if _is_loopback(here):
         return ""
     return next(filter(_is_loopback, targets), "")
@@ -70,7 +73,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def other_databases_problem(info: Mapping[str, Any]) -> str:
-    """The problem with keys in other databases than the first; "" if there are none."""
+    """Return an error message if a database other than 0 has keys, or else ""."""
     numbers = info["other_databases"]
     if not numbers:
         return ""
@@ -91,7 +94,7 @@ def _notes(source: SourceCluster, target: TargetStore) -> list[str]:
         )
     try:
         users = len(cast("list[bytes]", source.ask("ACL", "LIST")))
-    except KVError:  # this user may not ask
+    except KVError:  # Our user may lack the permission for ACL LIST.
         users = 0
     if users > 1:
         notes.append(f"Users stay here ({users:,}): make them in the target (ACL SETUSER)")

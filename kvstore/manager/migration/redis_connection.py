@@ -27,9 +27,11 @@ from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 
-PAGE_KEYS: Final = 950  # sqlite before 3.32 takes 999 arguments
+# The most keys in one page of a scan. The import record looks up a page in one query, and SQLite
+# before 3.32 allows only 999 parameters.
+PAGE_KEYS: Final = 950
 CONNECT_S: Final = 10.0
-IDLE_TIMEOUT_S: Final = 60.0  # a slow transfer does not count as idle
+IDLE_TIMEOUT_S: Final = 60.0  # the longest time without any data; a slow transfer may take longer
 _NO_PROXY: Final = "If it is a proxy, name the server behind it"
 
 
@@ -39,7 +41,10 @@ def _access_error(error: AccessError) -> ManagerError:
 
 
 def connect_redis(url: str, option: str) -> RedisConnection:
-    """Connect to the Redis at a URL. Raises ManagerError; for a bad URL it begins with ``option``."""
+    """Connect to the Redis at a URL. Raises ManagerError.
+
+    ``option`` begins the error message for an invalid URL, and names the flag that gave it.
+    """
     ours, password = Login.from_environment(), os.environ.get("REDISCLI_AUTH", "")
     login = Login(password=password, certificate=ours.certificate, key=ours.key)
     try:
@@ -63,7 +68,7 @@ class SourceKey(NamedTuple):
     content: RdbValue
     digest: bytes
     expires_at_ms: int  # Unix time; 0: it does not expire
-    dropped: frozenset[str] = frozenset()  # warnings about data that this store drops
+    dropped: frozenset[str] = frozenset()  # warnings about data that this store can't hold
 
 
 def value_digest(content: RdbValue) -> bytes:
@@ -77,20 +82,24 @@ def read_dump(data: bytes) -> RdbValue:
 
 
 class KeyReader(ABC):
-    """Reads the values and expiries of keys, from one server or from shards."""
+    """Base class that reads keys' values and expiries, from one server or from several shards."""
 
     @abstractmethod
     def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
-        """Send the requests and return their replies, errors too. Each request ends with its key."""
+        """Send the requests, and return their replies, including error replies.
+
+        The last argument of each request must be its key, by which it may be routed to a shard.
+        """
 
     def read(
         self, keys: Sequence[bytes], command: bytes = b"GET"
     ) -> dict[bytes, SourceKey | KVError]:
-        """The keys' values, or their errors. Missing keys are left out.
+        """Read these keys, and return the value or the error of each. Missing keys are left out.
 
         ``command`` is GET for strings, and DUMP for collections.
         """
-        # The values may take minutes to come, so they are asked for when all answers to PTTL are here.
+        # Collect all TTLs before asking for any value. A TTL is added to the time at which its
+        # reply arrives, so it must not be delayed behind values that take minutes to transfer.
         ends = self.pipeline([(b"PTTL", key) for key in keys])
         left_ms = [(reply, int(time.time() * 1000)) for reply in ends]
         replies = self.pipeline([(command, key) for key in keys])
@@ -122,7 +131,8 @@ class RedisConnection(KeyReader):
         self.login = login
         self._connection = NodeConnection(address, CONNECT_S, login)
         try:
-            # A port that wants TLS, or another certificate, closes only now.
+            # This first request also detects TLS problems. A server that wants TLS, or another
+            # certificate, accepts the connection, and closes it only when it is used.
             if self.info("server").get("redis_mode") == "sentinel":
                 raise ManagerError(
                     f"{address} is a Sentinel, which has no keys: {self._sentinel_masters_hint()}"
@@ -133,7 +143,7 @@ class RedisConnection(KeyReader):
             raise
 
     def _sentinel_masters_hint(self) -> str:
-        """Advice that names the masters which a Sentinel monitors."""
+        """Return advice that lists the masters which this Sentinel monitors."""
         rows = cast("list[list[bytes]]", self.ask("SENTINEL", "MASTERS"))
         masters = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
         addresses = [f"{row[b'ip'].decode()}:{row[b'port'].decode()}" for row in masters]
@@ -165,7 +175,8 @@ class RedisConnection(KeyReader):
     def databases(self) -> dict[int, int]:
         """The key count of each database that has keys."""
         text = cast(bytes, self.ask("INFO", "keyspace")).decode()
-        if "keyspace" not in text.lower():  # the heading, which an empty Redis has too
+        if "keyspace" not in text.lower():
+            # Even an empty Redis replies with the heading "# Keyspace".
             raise ManagerError(f"{self.address} does not report its databases. {_NO_PROXY}")
         rows = [row[2:].partition(":keys=") for row in text.splitlines() if row.startswith("db")]
         return {int(number): int(rest.partition(",")[0]) for number, _, rest in rows}
@@ -176,7 +187,7 @@ class RedisConnection(KeyReader):
         return dict(row.split(":", 1) for row in text.splitlines() if ":" in row)
 
     def run_id(self) -> str:
-        """The server's run id. After a restart it may have lost keys."""
+        """Return the server's run id. It changes at each restart, which may lose keys."""
         return self.info("server").get("run_id", "")
 
     def version(self) -> tuple[int, ...]:
@@ -188,7 +199,7 @@ class RedisConnection(KeyReader):
         return self.ask("COMMAND", "INFO", command) != [None]
 
     def writes_count(self) -> int:
-        """How many writes clients have asked for since it was started."""
+        """Return how many write commands the server has received since it was started."""
         names = cast("list[bytes]", self.ask("COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"))
         text = cast(bytes, self.ask("INFO", "commandstats")).decode()
         rows = dict(
@@ -205,7 +216,7 @@ class RedisConnection(KeyReader):
         """All keys of the selected database, in pages."""
         cursor = "0"
         while True:
-            # There may be some more in the reply. Those should not make a page of their own.
+            # SCAN may return a few more keys than COUNT. Ask for fewer, so the reply fits one page.
             reply = self.ask("SCAN", cursor, "COUNT", PAGE_KEYS - 50)
             found, names = cast("tuple[bytes, list[bytes]]", reply)
             cursor = found.decode()

@@ -1,11 +1,17 @@
-"""Imports the keys of a running Redis; later runs copy only what has changed.
+"""Imports the keys of a running Redis. Later runs copy only what has changed.
 
-Rule 1: what was written or deleted here stays as it is. A key is written only if it still has the
-version under which the last import left it, or has expired since; one that was never imported, only
-if it does not exist here. For a collection, its content and expiry take the place of the version.
-Rule 2: a key that can't be imported is reported, and the others are imported all the same.
-Rule 3: an import may stop at any time. The next one finds in its record what was done, and what may
-have been (``kvstore/manager/migration/import_record.py``).
+The *import record* is a local file that says which keys were imported, and with which values
+(``kvstore/manager/migration/import_record.py``).
+
+Rule 1: an import never undoes a write or a deletion that was made in this cluster. A key that was
+imported before is overwritten only if it is still as that import left it, or has expired. For a
+string this is checked by its version, and for a collection by its content and expiry. Any other key
+is written only if it does not exist in this cluster.
+
+Rule 2: a key that can't be imported is reported, and does not stop the import of the others.
+
+Rule 3: an import may be interrupted at any time. The import record tells the next run which writes
+were completed, and which may or may not have happened.
 """
 
 from __future__ import annotations
@@ -54,24 +60,29 @@ from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create_owner_only_file
 
-# Of values that are read and written together, or a single one.
+# The most bytes of values to read and write in one batch. A larger value gets a batch of its own.
 IMPORT_BATCH_BYTES_MAX: Final = 1 << 20
-NAMED_MAX: Final = 5  # on the screen, for each reason
+NAMED_MAX: Final = 5  # the most skipped keys to name on the screen for each reason
 SHOWN_CHARACTERS: Final = 60
-# Redis reports a TTL, not an expiry time. So the same expiry seems to differ a little.
+# We compute a key's expiry time from its remaining TTL, so the result varies a little from one read
+# to the next. Expiry times that differ by no more than this count as equal.
 EXPIRY_TOLERANCE_MS: Final = 5000
-# If so many keys are gone, and none is left, they were not deleted one by one: Redis was emptied.
+# If at least this many imported keys are gone from a Redis database and none remains, assume that
+# it was flushed. The keys are then kept in this cluster.
 EMPTIED_KEYS: Final = 100
 
 
 def import_keys(
     source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
 ) -> None:
-    """Copy the keys of a running Redis into the cluster, or what has changed there since.
+    """Copy the keys of a running Redis into the cluster. A repeated call copies only the changes.
 
-    ``source`` is a URL such as ``redis://host:port``. If it has no password, that is taken from
-    REDISCLI_AUTH, as redis-cli does. The record is in the current directory. ``force`` begins one
-    even if keys of Redis are here already. Raises ManagerError, also if a key was not imported.
+    ``source`` is a URL such as ``redis://host:port``. If it has no password, REDISCLI_AUTH is used,
+    as in redis-cli. A file in the current directory records what has been imported.
+
+    Without that file, the import is refused if the cluster already has some of the keys, or has too
+    few databases. ``force`` overrides both checks. Raises ManagerError on failure, and also if any
+    key was skipped.
     """
     report = safe_printer(report)
     with ExitStack() as to_close:
@@ -99,7 +110,9 @@ def import_keys(
                 _import_functions(redis, client, report)
             evicted = redis.evicted_count()
             for number in sorted(redis.databases().keys() | record.databases()):
-                there = number if number < databases else 0  # nothing is brought from the others
+                # The keys of a database that this cluster lacks are only reported as skipped, so
+                # any client will do for them.
+                there = number if number < databases else 0
                 its_client = to_close.enter_context(client.in_database(there))
                 why = "" if number < databases else f"there are {databases} databases here"
                 _DatabaseImporter(number, redis, its_client, record, left, done, why).sync()
@@ -133,7 +146,11 @@ def _connect_source(url: str, report: Report) -> ImportSource:
 
 
 def _record_path(redis: ImportSource, cluster_id: object) -> Path:
-    """The path of the import record. An earlier import may have named another node of the source."""
+    """Return the path of the file that records what was imported from this Redis.
+
+    The file's name has the source's address. An earlier import may have used another node of the
+    same Redis Cluster, so all its addresses are tried.
+    """
     paths = [
         Path(f"redis-{address.host}-{address.port}-to-{cluster_id}.imported")
         for address in redis.addresses
@@ -142,7 +159,7 @@ def _record_path(redis: ImportSource, cluster_id: object) -> Path:
 
 
 def _check_databases(redis: ImportSource, count: int) -> None:
-    """Raises ManagerError if Redis uses databases that this cluster lacks, but could have."""
+    """Raise ManagerError if Redis uses a database that this cluster needs --databases for."""
     last = max(redis.databases(), default=0)
     if count <= last < DATABASES_MAX:
         raise ManagerError(
@@ -155,9 +172,10 @@ def _check_databases(redis: ImportSource, count: int) -> None:
 def _check_first_import(
     redis: ImportSource, client: KVStoreClient, record: Path, databases: int
 ) -> None:
-    """Raises ManagerError if there seems to have been an import whose record is elsewhere.
+    """Raise ManagerError if a sample of Redis' keys shows that some are in this cluster already.
 
-    Without the record, what was deleted here since would come back.
+    That suggests an earlier import, whose record file is in another directory. Without that file,
+    keys that were deleted in this cluster since then would be imported again.
     """
     for number in redis.databases():
         if number >= databases:
@@ -176,10 +194,10 @@ def _check_first_import(
 
 
 def _import_functions(redis: ImportSource, client: KVStoreClient, report: Report) -> None:
-    """Copy all libraries of functions, unless there is one of the same name here."""
+    """Copy Redis' function libraries. A failure, such as a name conflict, is only reported."""
     for dump in redis.function_dumps():
         if isinstance(dump, BadRequestError):
-            continue  # Redis has functions from 7.0 on
+            continue  # Redis before 7.0 has no functions.
         try:
             if isinstance(dump, KVError):
                 raise dump
@@ -189,7 +207,10 @@ def _import_functions(redis: ImportSource, client: KVStoreClient, report: Report
 
 
 def _check_imported_keys_remain(client: KVStoreClient, record: ImportRecord, path: Path) -> None:
-    """Raises ManagerError if nothing is here any more: what was deleted here would not come again."""
+    """Raise ManagerError if keys were imported before, but their databases are now empty here.
+
+    The import would treat all those keys as deleted on purpose, and would not copy them again.
+    """
     if not record.has_imported_keys():
         return
     sizes = []
@@ -203,23 +224,24 @@ def _check_imported_keys_remain(client: KVStoreClient, record: ImportRecord, pat
 
 
 class SkippedKeys:
-    """The keys that were not imported, and why. A file lists them, if there are any."""
+    """Collects the keys that were not imported, with the reasons, and lists them in a file."""
 
     def __init__(self, path: Path) -> None:
         path.unlink(missing_ok=True)
         self._path = path
         self._file: BinaryIO | None = None
-        self._some: dict[str, list[str]] = {}  # by reason
+        self._some: dict[str, list[str]] = {}  # the first few key names for each reason
         self._counts: Counter[str] = Counter()
-        self._seen: set[int] = set()  # hashes, as there may be many
-        self.warnings: set[str] = set()  # about data dropped from keys that were imported
+        self._seen: set[int] = set()  # hashes instead of names, to save memory
+        # Warnings about keys that were imported, but lost some data that this store can't hold.
+        self.warnings: set[str] = set()
 
     def close(self) -> None:
         if self._file:
             self._file.close()
 
     def add(self, database: int, key: bytes, why: str) -> None:
-        """Record a skipped key and the reason, once however often it is seen. Raises OSError."""
+        """Record a skipped key and the reason, ignoring repeats. Raises OSError."""
         if (name_hash := hash((database, key))) in self._seen:
             return
         self._seen.add(name_hash)
@@ -229,7 +251,8 @@ class SkippedKeys:
         self._file.write(escaped_line(json.dumps(row, ensure_ascii=False)).encode() + b"\n")
         self._counts[why] += 1
         if self._counts[why] <= NAMED_MAX:
-            # In quotes, because a name may be empty or have a comma; and nothing for the terminal.
+            # Replace control characters, which could affect the terminal. Quote the name, because
+            # it may be empty or contain a comma.
             short = "".join(c if c.isprintable() else "?" for c in name[:SHOWN_CHARACTERS])
             more = "..." if len(name) > SHOWN_CHARACTERS else ""
             self._some.setdefault(why, []).append(f'"{short}{more}"')
@@ -252,7 +275,7 @@ class SkippedKeys:
 
 @contextmanager
 def progress_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
-    """Yields a function that shows how many keys are done, on a terminal only."""
+    """Show a progress bar if stderr is a terminal. Yield a function that sets the count done."""
     if not sys.stderr.isatty():
         yield lambda done: None
         return
@@ -276,8 +299,9 @@ class LocalKey(NamedTuple):
     """A key as it is in this cluster."""
 
     content: RdbValue = b""
-    version: int = 0  # 0: there is none
-    # Only of a collection. It is compared by its content: to ask for its version is to read it again.
+    version: int = 0  # 0 if the key does not exist; _COLLECTION for a collection
+    # These two are set only for a collection. A collection is compared by its content and expiry,
+    # because asking for its version would transfer the whole value again.
     expires_at_ms: int = 0
     dump: bytes = b""
 
@@ -286,11 +310,11 @@ class LocalKey(NamedTuple):
         return value_digest(self.content)
 
     def matches_record(self, row: ImportedKey) -> bool:
-        """Whether the key is as an import left it.
+        """Return whether nobody has changed this key in the cluster since the import in ``row``.
 
-        A key that was in flight when an import stopped, and is missing here, was not written. One
-        that had an expiry, and is gone after it, has expired: Redis may have extended its TTL
-        since.
+        A missing key counts as unchanged in two cases. Either the import was interrupted before it
+        wrote the key, or the imported expiry has passed. In the second case Redis may have extended
+        the TTL, so the key may have to be imported again.
         """
         if not self.version:
             return not row.version or 0 < row.expires_at_ms <= time.time() * 1000
@@ -301,9 +325,10 @@ class LocalKey(NamedTuple):
 
 
 def _is_partial_import(local: RdbValue, found: RdbValue) -> bool:
-    """Whether ``local`` may be what an interrupted import left of a large collection.
+    """Return whether the collection ``local`` is a prefix or a subset of ``found``.
 
-    If somebody else has written it, nothing is lost either.
+    A large collection is written in several requests, so an interrupted import can leave such a
+    part. Even if another client wrote ``local``, replacing it with ``found`` loses no element.
     """
     if isinstance(local, bytes) or type(local) is not type(found):
         return False
@@ -327,7 +352,7 @@ class _DatabaseImporter:
         done: Counter[str],
         why_not: str,
     ) -> None:
-        """``immutable_reason`` says why none of its keys can be imported; "" if they can."""
+        """``why_not`` says why no key of this database can be imported, or is "" if they can."""
         self._why_not = why_not
         self._number = number
         self._redis = redis
@@ -338,7 +363,7 @@ class _DatabaseImporter:
         self._has_seen_imported_key = False
 
     def sync(self) -> None:
-        """Import what is new in Redis, and delete what is gone there."""
+        """Import the keys that are new or changed in Redis, and delete those gone from Redis."""
         self._redis.select(self._number)
         for scan in self._redis.scans():
             with progress_bar(scan.title, scan.keys_count) as show:
@@ -350,7 +375,7 @@ class _DatabaseImporter:
         self._delete_removed_keys()
 
     def _import_page(self, keys: Sequence[bytes]) -> None:
-        """Write the keys that are new in Redis, or have changed there."""
+        """Import those of these keys that are new in Redis, or have changed there."""
         rows = self._record.load_and_mark_seen(self._number, keys)
         self._has_seen_imported_key = self._has_seen_imported_key or bool(rows)
         possible = []
@@ -372,19 +397,20 @@ class _DatabaseImporter:
                 strings.append((key, length))
         types = self._redis.pipeline([(b"TYPE", key) for key, _ in others])
         for (key, error), kind in zip(others, types, strict=True):
-            if not str(error).startswith("WRONGTYPE"):  # this user may not read it
+            if not str(error).startswith("WRONGTYPE"):
+                # STRLEN failed for another reason, such as a missing ACL permission.
                 self._skip_key(key, str(error))
             elif kind in _COLLECTIONS:
                 collections.append(key)
             else:
                 self._skip_key(key, f"its type is {kind}, which can't be stored here")
                 unknown.append(key)
-        # Delete what an earlier import stored under these names.
+        # These keys now have an unsupported type in Redis. Delete their outdated imported values.
         self._delete([key for key in unknown if key in rows], rows)
         for batch in batch_by_size(strings):
             self._import_batch(self._redis.read(batch), rows)
         sizes = self._redis.pipeline([(b"MEMORY", b"USAGE", key) for key in collections])
-        # Without permission for MEMORY USAGE, read them one by one.
+        # If MEMORY USAGE is not permitted, assume the maximum size, so each key is read on its own.
         known = [size if isinstance(size, int) else IMPORT_BATCH_BYTES_MAX for size in sizes]
         for batch in batch_by_size(zip(collections, known, strict=True)):
             self._import_batch(self._redis.read(batch, b"DUMP"), rows)
@@ -433,7 +459,7 @@ class _DatabaseImporter:
         return found
 
     def _execute_local(self, requests: Sequence[Request]) -> list[Reply]:
-        """The cluster's replies. Raises KVError if one is an error."""
+        """Send requests to this cluster, and return the replies. Raises the first error reply."""
         replies = self._client.execute_many(requests)
         for reply in replies:
             if isinstance(reply, KVError):
@@ -441,7 +467,7 @@ class _DatabaseImporter:
         return replies
 
     def _write(self, changed: Mapping[bytes, SourceKey], local: Mapping[bytes, LocalKey]) -> None:
-        """Write these keys, each only if it is still as in ``local``."""
+        """Write the ``changed`` keys to the cluster, each only if it still matches ``local``."""
         self._record.record_pending(self._number, {key: its.digest for key, its in changed.items()})
         requests: dict[bytes, list[Request]] = {}
         for key, found in changed.items():
@@ -451,7 +477,9 @@ class _DatabaseImporter:
                 self._skip_key(key, str(error))
         replies = self._client.execute_many([first for first, *_ in requests.values()])
         versions: dict[bytes, int] = {}
-        unclear: dict[bytes, bool] = {}  # whether they were written
+        # The keys that must be read back to learn their state, each with whether its write
+        # succeeded.
+        unclear: dict[bytes, bool] = {}
         for (key, (_, *others)), reply in zip(requests.items(), replies, strict=True):
             if isinstance(reply, int):
                 versions[key] = reply
@@ -465,7 +493,9 @@ class _DatabaseImporter:
                 reply, BadRequestError | MismatchError
             ):
                 raise reply
-            else:  # SET returns no version, and a refusal does not say what is there instead
+            else:
+                # A successful SET returns no version. A refused write does not say whether the key
+                # already has the value that we wanted.
                 unclear[key] = reply == "OK"
         for key, its in self._read_local([*unclear]).items():
             is_equal = its.digest == changed[key].digest
@@ -483,14 +513,19 @@ class _DatabaseImporter:
         )
 
     def _delete_removed_keys(self) -> None:
-        """Delete the keys that are gone from Redis, and unchanged here since the import."""
+        """Delete imported keys that are gone from Redis, unless they were changed locally.
+
+        If Redis seems to have been restarted or flushed, they are kept and reported instead.
+        """
         is_emptied = None
         for rows in self._record.unseen_keys(self._number):
-            if is_emptied is None:  # the first rows: only the last ones may be few
+            if is_emptied is None:
+                # Decide on the first page of keys, because the last page may be short.
                 is_emptied = not self._has_seen_imported_key and len(rows) >= EMPTIED_KEYS
             replies = self._redis.pipeline([(b"EXISTS", key) for key in rows])
             there = [key for key, reply in zip(list(rows), replies, strict=True) if reply]
-            self._import_page(there)  # deleted and set again while the others were read
+            # The scan missed these keys, because they were deleted and set again while it ran.
+            self._import_page(there)
             now_ms = time.time() * 1000
             gone = [
                 key
@@ -507,7 +542,10 @@ class _DatabaseImporter:
             self._record.drop(self._number, rows.keys() - set(there))
 
     def _delete(self, keys: Sequence[bytes], rows: Mapping[bytes, ImportedKey]) -> None:
-        """Delete the keys that are unchanged here, and drop the records of all."""
+        """Delete those of these keys that nobody has changed in this cluster since their import.
+
+        All the keys are dropped from the import record, whether they were deleted or not.
+        """
         sizes = self._execute_local([("MEMORY", "USAGE", key) for key in keys])
         for batch in batch_by_size(
             zip(keys, [cast(int, size or 0) for size in sizes], strict=True)
@@ -521,7 +559,7 @@ class _DatabaseImporter:
 
 
 def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]:
-    """The keys in groups whose values fit into memory together."""
+    """Group (key, size) pairs into lists of keys of about IMPORT_BATCH_BYTES_MAX bytes at most."""
     batch: list[bytes] = []
     size = 0
     for key, length in lengths:
@@ -534,14 +572,16 @@ def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]
         yield batch
 
 
-# In place of a version, which no key has.
+# Placeholders for a key's version. Real versions are never negative. _NOT_OURS means that another
+# client overwrote the key right after its import. _COLLECTION marks a collection, which is compared
+# by its content instead.
 _NOT_OURS: Final = -1
 _COLLECTION: Final = -2
 
 _COLLECTIONS: Final = {"list", "set", "hash", "zset", "stream"}
-_BUSY: Final = "BUSYKEY"  # what RESTORE says if the key is there
+_BUSY: Final = "BUSYKEY"  # the error of RESTORE if the key already exists
 
-# Compare-and-set scripts: each acts only if the key's dump still has the SHA-1 that was seen.
+# Compare-and-set scripts. Each acts only if the SHA-1 of the key's DUMP still equals ARGV[1].
 _REPLACE_IF_UNCHANGED_SCRIPT: Final = """
 if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') ~= ARGV[1] then return false end
 return redis.call('RESTORE', KEYS[1], ARGV[2], ARGV[3], 'REPLACE', 'ABSTTL')
@@ -553,12 +593,14 @@ return redis.call('DEL', KEYS[1])
 
 
 def _conditional_writes(key: bytes, found: SourceKey, local: LocalKey) -> list[Request]:
-    """The writes for a key. The first succeeds only if the cluster still has ``local``.
+    """Return the requests that write ``found`` to the key, if the key still equals ``local``.
 
-    Raises TooLargeError.
+    The first request checks that condition. Any others add the rest of a large collection. Raises
+    TooLargeError.
     """
-    # Only CAS checks versions, and only SET takes an expiry. All that IFEQ can miss is the same
-    # value, set again in the milliseconds since it was read.
+    # CAS checks a string's version, but can't set an expiry. So a string with an expiry is written
+    # with SET IFEQ, which compares the value instead. That misses only a client that has set the
+    # same value again in the few milliseconds since we read it.
     content, expires_at_ms = found.content, found.expires_at_ms
     if not isinstance(content, bytes) or not isinstance(local.content, bytes):
         data, others = split_restore_payload(key, content, expires_at_ms)

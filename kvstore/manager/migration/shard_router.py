@@ -1,7 +1,7 @@
 """Routes requests to the masters of a Redis or Valkey Cluster. A single server is one shard.
 
-Shards may fail over, or migrate slots, meanwhile. A request is then sent again, to where its key is
-now. So every request has to be idempotent.
+If a shard fails over or a slot migrates, a request is sent again to the server that now has its
+key. So every request must be idempotent.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 
-RETRY_TIMEOUT_S: Final = 60.0  # for a failover, or migrating slots
+RETRY_TIMEOUT_S: Final = 60.0  # long enough to outlast a failover or a slot migration
 RETRY_DELAY_S: Final = 0.1
-_Request = tuple[bytes, bytes]  # a key, and what is asked about it in RESP
-# The codes of errors that end once a shard has its slots and a master.
+_Request = tuple[bytes, bytes]  # the key to route by, and the request encoded in RESP
+# Errors that go away by themselves once a slot migration or a failover has finished.
 _TRANSIENT_CODES: Final = ("ASK ", "TRYAGAIN ", "READONLY ", "MASTERDOWN ")
 
 
@@ -32,7 +32,11 @@ class ShardRouter:
     """The connections to all masters, and the slot map."""
 
     def __init__(self, first: RedisConnection, title: str) -> None:
-        """``first`` is any node, and ``title`` what errors call them all. Raises ManagerError or OSError."""
+        """Load the slot map through ``first``, a connection to any node.
+
+        ``title`` names the store in error messages, as in "the target". Raises ManagerError or
+        OSError.
+        """
         self._title = title
         self._seed_connection = first
         self._connections: dict[Address, RedisConnection] = {first.address: first}
@@ -53,7 +57,7 @@ class ShardRouter:
         return [*dict.fromkeys(self._master_by_slot)]
 
     def run_ids(self) -> list[str]:
-        """The masters' current run ids. Raises NoPrimaryError if one is missing."""
+        """Return the masters' current run ids. Raises NoPrimaryError if a master stays down."""
         found: list[str] = []
 
         def ask_all() -> str:
@@ -77,9 +81,10 @@ class ShardRouter:
             self._master_by_slot += [address_of(shard.master)] * (shard.last + 1 - shard.first)
 
     def _query_shards(self) -> list[Shard]:
-        """Raises ManagerError or OSError."""
+        """Ask a node for the shards and their slots. Raises ManagerError or OSError."""
         (reply,) = self._seed_connection.pipeline([[b"CLUSTER", b"SLOTS"]])
-        is_refused = isinstance(reply, BadRequestError)  # as by a server without cluster support
+        # A server that is not in cluster mode refuses CLUSTER SLOTS.
+        is_refused = isinstance(reply, BadRequestError)
         if is_refused and self._seed_connection.info("cluster").get("cluster_enabled") != "1":
             return self._single_shard()
         if isinstance(reply, KVError):
@@ -99,12 +104,13 @@ class ShardRouter:
             ) from error
 
     def _single_shard(self) -> list[Shard]:
-        """One shard, which is the server that was asked."""
-        address = self._seed_connection.address  # its name too: it has no other that stays
+        """Return a slot map in which the server that we are connected to has all slots."""
+        # The address also serves as the node id, because a standalone server has no stable id.
+        address = self._seed_connection.address
         return [Shard(0, SLOTS - 1, [ShardNode(*address, str(address))])]
 
     def _node(self, host: object, port: object, node_id: object) -> ShardNode:
-        """A node from CLUSTER SLOTS. An empty host means the node that was asked."""
+        """Build a node from a CLUSTER SLOTS entry. An empty host means the host that we asked."""
         name = cast(bytes, host or b"").decode()
         return ShardNode(
             name or self._seed_connection.address.host,
@@ -122,18 +128,24 @@ class ShardRouter:
         return self._connections[address]
 
     def _on_connect(self, redis: RedisConnection) -> None:
-        """Called with each new connection."""
+        """Set up a new connection. Subclasses override this."""
 
     # ---- Requests ----
 
     def _execute(self, requests: Sequence[_Request]) -> list[Reply]:
-        """The replies, in order. Raises NoPrimaryError if a shard is down for RETRY_TIMEOUT_S."""
+        """Send each request to its key's master, with retries, and return the replies in order.
+
+        Raises NoPrimaryError if a shard is down for RETRY_TIMEOUT_S.
+        """
         replies: dict[int, Reply] = {}
         self._retry(lambda: self._attempt(requests, replies))
         return [replies[number] for number in range(len(requests))]
 
     def _retry(self, attempt: Callable[[], str]) -> None:
-        """Call ``attempt`` until it returns no error text. Raises NoPrimaryError on timeout."""
+        """Call ``attempt`` until it returns "" instead of an error message.
+
+        The slot map is reloaded between attempts. Raises NoPrimaryError after RETRY_TIMEOUT_S.
+        """
         until_s = time.monotonic() + RETRY_TIMEOUT_S
         while why := attempt():
             if time.monotonic() > until_s:
@@ -142,7 +154,11 @@ class ShardRouter:
             self._refresh_slot_map()
 
     def _attempt(self, requests: Sequence[_Request], replies: dict[int, Reply]) -> str:
-        """Send what has no reply yet, to all masters at once. Returns why some have none still."""
+        """Send the requests that are not in ``replies`` yet, to all masters in parallel.
+
+        Adds their replies to ``replies``. Returns "" if all were answered, or else an error
+        message.
+        """
         groups: dict[Address, list[int]] = defaultdict(list)
         for number, (key, _) in enumerate(requests):
             if number not in replies:

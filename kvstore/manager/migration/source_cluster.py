@@ -1,4 +1,8 @@
-"""This cluster as the source of a migration. It uses HANDOVER, which works after cutover too."""
+"""This cluster as the source of a migration.
+
+Keys are read with the HANDOVER commands. Unlike ordinary reads, these still work after the cutover,
+which a rollback needs.
+"""
 
 from __future__ import annotations
 
@@ -18,35 +22,44 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 
-RETRY_TIMEOUT_S: Final = 120.0  # for a failover
+RETRY_TIMEOUT_S: Final = 120.0  # long enough to outlast a failover
 RETRY_DELAY_S: Final = 0.05
 CONNECT_S: Final = 1.0
-IDLE_TIMEOUT_S: Final = 5.0  # of a node that hangs. The others elect another primary meanwhile
+# A node that is silent for this long counts as hung, and the next one is asked. If it was the
+# primary, the others elect a new one in the meantime.
+IDLE_TIMEOUT_S: Final = 5.0
 LARGE_VALUE_IDLE_TIMEOUT_S: Final = 60.0
-# Before the first page the node puts its keys in order: a million a second, or a tenth if it is busy.
+# A node of an older version sorts all its keys before it returns the first page of a scan. It sorts
+# about a million keys a second, or a tenth of that under load.
 FIRST_PAGE_IDLE_TIMEOUT_S: Final = 600.0
-CHANGE_POLL_INTERVAL_S: Final = 2.0  # so that no node has to remember many changes
-ROWS_MAX: Final = 1000  # that are asked for together
-_NEVER: Final = 2**62  # as a revision: after it nothing has changed
+# Fetch the changed keys this often, so that no node has to remember many of them.
+CHANGE_POLL_INTERVAL_S: Final = 2.0
+ROWS_MAX: Final = 1000  # the most keys in one HANDOVER READ
+# A revision higher than any real one. Asking for the changes after it returns no keys, but starts
+# or renews the node's tracking of changes.
+_NEVER: Final = 2**62
 _NO_CHANGES_ERROR: Final = "no node says which keys have changed"
 _Argv = tuple[str | bytes | int, ...]
 _TRANSIENT_ERRORS: Final = (BusyError, NoPrimaryError, NotPrimaryError)
 
 
 class StaleComparisonError(Exception):
-    """The earlier comparison of the keys may be out of date; ``str(error)`` says why."""
+    """Source and target must be compared again, because a change may have been missed."""
 
 
 class SourceCluster:
-    """This cluster, through any node that answers. All requests are idempotent."""
+    """Reads this cluster's keys through any node that answers. Every request is safe to retry."""
 
     def __init__(self, nodes: Sequence[Address], login: Login) -> None:
-        self._nodes = [*nodes]  # the first one is asked
+        self._nodes = [*nodes]  # Requests go to the first. A node that fails moves to the end.
         self._login = login
         self._connections: dict[Address, NodeConnection] = {}
-        # A request that was sent ahead, and whose reply is unread.
+        # The node and the request that ``_prefetch`` has sent, and whose reply has not been read
+        # yet.
         self._prefetched: tuple[Address, _Argv] | None = None
-        self._revision = 0  # up to which the changes are known; 0: they are not tracked
+        # The revision (the cluster's write counter) up to which changed keys have been fetched. It
+        # is 0 until tracking starts.
+        self._revision = 0
         self._changed: set[bytes] = set()
         self._polled_s = 0.0
 
@@ -55,7 +68,10 @@ class SourceCluster:
             connection.close()
 
     def ask(self, *argv: str | bytes | int, idle_timeout_s: float = IDLE_TIMEOUT_S) -> Reply:
-        """The reply to one request. Raises KVError, such as NoPrimaryError if no node answers."""
+        """Send a request, trying the nodes in turn, and return the reply.
+
+        Raises KVError for an error reply, and NoPrimaryError if no node answers in time.
+        """
         until_s = time.monotonic() + RETRY_TIMEOUT_S
         for _ in itertools.count():
             try:
@@ -77,12 +93,16 @@ class SourceCluster:
     def _ask_node(
         self, node: Address, argv: _Argv, idle_timeout_s: float = IDLE_TIMEOUT_S
     ) -> Reply:
-        """One node's reply. Raises OSError."""
+        """Send a request to one node, unless it was prefetched, and return the reply.
+
+        Raises OSError.
+        """
         begun, self._prefetched = self._prefetched, None
         try:
             if begun != (node, argv):
                 if begun is not None:
-                    self._drop_connection(begun[0])  # nobody wants that reply any more
+                    # Discard the unread reply to a different request that was prefetched.
+                    self._drop_connection(begun[0])
                 self._send(node, argv)
             (reply,) = self._connections[node].replies(1, idle_timeout_s, math.inf)
         except OSError:
@@ -91,7 +111,7 @@ class SourceCluster:
         return reply
 
     def _prefetch(self, argv: _Argv) -> None:
-        """Send a request ahead. The next ``ask`` gets its reply, if it is for the same request."""
+        """Send a request early, so that an identical ``ask`` only has to read the reply."""
         with suppress(OSError):
             self._send(self._nodes[0], argv)
             self._prefetched = self._nodes[0], argv
@@ -107,13 +127,13 @@ class SourceCluster:
             connection.close()
 
     def migration_info(self) -> dict[str, Any]:
-        """The reply of HANDOVER SHOW: what there is to migrate, and whether it has migrated."""
+        """Return the reply of HANDOVER SHOW: key counts, and the target's shards once migrated."""
         return parse_json_reply(self.ask("HANDOVER", "SHOW"))
 
     # ---- Keys ----
 
     def scan_pages(self) -> Iterator[dict[bytes, KeyCopy]]:
-        """All keys with their values, in pages that fit into memory."""
+        """Yield all keys with their values, in pages of a limited size."""
         argv: _Argv = ("HANDOVER", "SCAN", b"0")
         idle_timeout_s = FIRST_PAGE_IDLE_TIMEOUT_S
         while True:
@@ -123,20 +143,25 @@ class SourceCluster:
             self._poll_changes()
             argv = (*argv[:2], cursor)
             if cursor != b"0" and not held[-1]:
-                self._prefetch(argv)  # the node reads these while the caller writes the others
+                # Let the node read the next page while the caller processes this one.
+                self._prefetch(argv)
             yield from self._read_all(held)
             if cursor == b"0":
                 return
 
     def read(self, keys: Iterable[bytes]) -> Iterator[dict[bytes, KeyCopy]]:
-        """Like ``scan_pages``, for these keys."""
+        """Yield these keys with their values, in pages of a limited size."""
         names = iter(keys)
         while some := [*itertools.islice(names, ROWS_MAX)]:
             self._poll_changes()
             yield from self._read_all([b"", b"", [], some])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, KeyCopy]]:
-        """Decode a reply to READ, and fetch the rest. See ``kvstore/server_commands/migration_commands.py``."""
+        """Decode a reply to HANDOVER READ, and fetch the keys that did not fit into it.
+
+        Yields a page for each reply. ``kvstore/server_commands/migration_commands.py`` describes
+        the format.
+        """
         while True:
             lengths, data, rows, left = held
             ends = itertools.accumulate(struct.unpack(f">{len(lengths) // 4}I", lengths), initial=0)
@@ -158,15 +183,19 @@ class SourceCluster:
         self._poll_changes()
         return cast("list[bytes]", self.ask("HANDOVER", "MISSING", *keys)) if keys else []
 
-    # ---- Changes. Every node tracks them, so another one has them if one dies ----
-    # Reading keys also keeps the tracking alive.
+    # ---- Changed keys ----
+    # Every node tracks the changed keys, so the migration survives the death of a node. The
+    # tracking has to be renewed regularly, which the methods above do as they read keys.
 
     def start_tracking_changes(self) -> None:
-        """Start tracking for ``take_changed_keys``. Raises NoPrimaryError if no node answers."""
+        """Make all nodes track changed keys from now on, for ``take_changed_keys``.
+
+        Raises NoPrimaryError if no node answers.
+        """
         self._changed.clear()
         until_s = time.monotonic() + RETRY_TIMEOUT_S
         while time.monotonic() < until_s:
-            # What was before is not asked for.
+            # Ask only for the current revision, and for no earlier changes.
             self._revision = max(self._ask_changed(node, _NEVER)[1] for node in self._nodes)
             if self._revision:
                 return
@@ -174,14 +203,22 @@ class SourceCluster:
         raise NoPrimaryError(_NO_CHANGES_ERROR)
 
     def take_changed_keys(self) -> set[bytes]:
-        """The keys that were changed since the last call, deleted ones too. Raises StaleComparisonError."""
+        """Return the keys that were changed or deleted since the last call.
+
+        Raises StaleComparisonError if no node has tracked all those changes.
+        """
         self._fetch_changes()
         keys, self._changed = self._changed, set()
-        self._polled_s = time.monotonic()  # so no node that hangs is asked while writes stop
+        # Postpone the periodic poll. It asks every node, so a hung one could use up the short write
+        # pause of the cutover.
+        self._polled_s = time.monotonic()
         return keys
 
     def _poll_changes(self) -> None:
-        """Fetch the changes if it is time, and keep all nodes tracking. Raises StaleComparisonError."""
+        """If a poll is due, fetch the changed keys, and renew the tracking on every node.
+
+        Raises StaleComparisonError.
+        """
         if self._revision and time.monotonic() - self._polled_s > CHANGE_POLL_INTERVAL_S:
             self._fetch_changes()
             for node in self._nodes:
@@ -206,9 +243,10 @@ class SourceCluster:
         raise NoPrimaryError(_NO_CHANGES_ERROR)
 
     def _ask_changed(self, node: Address, revision: int) -> tuple[int, int, list[bytes]]:
-        """What the node knows to have changed after this revision: see ``HANDOVER CHANGED``.
+        """Ask one node which keys have changed after this revision.
 
-        Zeros: it does not answer.
+        Returns (since, current revision, keys). ``since`` is higher than ``revision`` if the node
+        does not know all the changes. Returns (0, 0, []) if the node does not answer.
         """
         with suppress(OSError):
             reply = self._ask_node(node, ("HANDOVER", "CHANGED", revision))

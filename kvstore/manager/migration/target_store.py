@@ -19,22 +19,25 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.text.progress_reports import ManagerError
 
-REPLICA_SYNC_TIMEOUT_S: Final = 600.0  # it may have to load all keys
-MARKER_KEY: Final = b"kv-store:move"  # exists in the target during a migration
-_CLIENT_NAME_PREFIX: Final = "kv-store:move:"  # of migrating connections; a random id follows
+REPLICA_SYNC_TIMEOUT_S: Final = 600.0  # A replica may need a full sync first.
+# This key exists in the target during a migration, and holds the source's cluster id. It lets an
+# interrupted migration resume although the target is no longer empty.
+MARKER_KEY: Final = b"kv-store:move"
+# A migration names its connections with this prefix and a random id, so others can detect it.
+_CLIENT_NAME_PREFIX: Final = "kv-store:move:"
 _GET: Final = b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n"
 _DUMP: Final = b"*2\r\n$4\r\nDUMP\r\n$%d\r\n%b\r\n"
 _EXPIRES: Final = b"*2\r\n$11\r\nPEXPIRETIME\r\n$%d\r\n%b\r\n"
 
 
 class TargetStore(ShardRouter):
-    """The masters of the target, by their slots."""
+    """Writes and compares keys in the target of a migration, routing each key to its master."""
 
     def __init__(self, url: str) -> None:
         """Connect to the target. Raises ManagerError."""
         super().__init__(connect_redis(url, "--to:"), "the target")
-        self._name = ""  # of the connections, after ``claim``
-        self._marker: dict[bytes, KeyCopy] = {}  # written along with every batch
+        self._name = ""  # the CLIENT SETNAME of our connections, set by ``claim``
+        self._marker: dict[bytes, KeyCopy] = {}  # the marker key, which every ``write`` includes
 
     @property
     def node_ids(self) -> set[str]:
@@ -46,10 +49,11 @@ class TargetStore(ShardRouter):
             redis.ask("CLIENT", "SETNAME", self._name)
 
     def claim(self) -> None:
-        """Become the only migration into the target. Raises ManagerError if there is another.
+        """Register this migration at the target. Raises ManagerError if another one is running.
 
-        Otherwise the other one could continue after the cutover, and overwrite new values with old
-        ones. A connection closes with its process, so a killed migration needs no cleanup.
+        Another migration could continue after our cutover, and overwrite new values with old ones.
+        Migrations detect each other by their connection names in CLIENT LIST. Connections close
+        with their process, so a killed migration needs no cleanup.
         """
         self._name = _CLIENT_NAME_PREFIX + secrets.token_hex(8)
         for redis in self._connections.values():
@@ -65,23 +69,24 @@ class TargetStore(ShardRouter):
                     )
 
     def await_replicas(self) -> None:
-        """Return when ``is_replicated``. Raises NoPrimaryError if a replica never keeps up."""
+        """Wait until the target's replicas have caught up. Raises NoPrimaryError on a timeout."""
         until_s = time.monotonic() + REPLICA_SYNC_TIMEOUT_S
         while not self.is_replicated(1000):
             if time.monotonic() > until_s:
                 raise NoPrimaryError("a replica in the target does not keep up with its master")
-            self._refresh_slot_map()  # it may be gone
+            self._refresh_slot_map()  # The lagging replica may have left the cluster.
 
     def is_replicated(self, timeout_ms: int) -> bool:
-        """Whether a replica of each shard that has any gets all that was written within this time.
+        """Return whether, in every shard that has replicas, one acknowledges our writes in time.
 
-        Else a failover just after the switch would lose the last writes. Raises OSError or KVError.
+        Without this check, a failover in the target just after the cutover could lose the last
+        writes. Raises OSError or KVError.
         """
         masters = {address_of(shard.master) for shard in self.shards if len(shard.nodes) > 1}
         return all(self._connection_to(address).ask("WAIT", 1, timeout_ms) for address in masters)
 
     def read_marker(self) -> bytes:
-        """The id of the cluster that has begun to migrate here; b"" if there is none."""
+        """Return the id of the cluster that has begun to migrate to this target, or b""."""
         return cast("bytes | None", self.ask("GET", MARKER_KEY)) or b""
 
     def set_marker(self, cluster_id: str) -> None:
@@ -90,7 +95,7 @@ class TargetStore(ShardRouter):
         self.write({})
 
     def delete_marker(self) -> None:
-        """Remove the marker after the migration."""
+        """Delete the key that marks the target as the destination of a running migration."""
         self.ask("DEL", MARKER_KEY)
 
     def restore_functions(self, dump: bytes) -> None:
@@ -101,7 +106,7 @@ class TargetStore(ShardRouter):
                 raise ManagerError(f"{redis.address} refuses the functions: {reply}")
 
     def scan_pages(self) -> Iterator[list[bytes]]:
-        """All keys except the marker, in pages."""
+        """Yield the names of all keys in pages, except for the migration's own MARKER_KEY."""
         for redis in self.masters():
             for page in redis.scan_pages():
                 yield [key for key in page if key != MARKER_KEY]
@@ -114,7 +119,7 @@ class TargetStore(ShardRouter):
 
     def write(self, keys: Mapping[bytes, KeyCopy]) -> None:
         """Write these keys. Raises ManagerError if the target refuses one."""
-        # A shard that was restarted may have lost the mark.
+        # Write the marker key every time, because a shard that has restarted may have lost it.
         requests = {key: stored.requests(key) for key, stored in {**self._marker, **keys}.items()}
         while requests:
             replies = self._execute([(key, first) for key, (first, *_) in requests.items()])
@@ -124,10 +129,13 @@ class TargetStore(ShardRouter):
             requests = {key: rest for key, (_, *rest) in requests.items() if rest}
 
     def differing_keys(self, keys: Mapping[bytes, KeyCopy]) -> set[bytes]:
-        """The keys whose value or expiry differs in the target. Raises ManagerError if unreadable."""
+        """Return those of these keys whose value or expiry is different in the target.
+
+        Raises ManagerError if a value in the target can't be decoded.
+        """
         requests: list[tuple[bytes, bytes]] = []
         for key, stored in keys.items():
-            # A string is read by GET, which is faster.
+            # Read a string with GET, which is faster than DUMP.
             read = _DUMP if stored.dump else _GET
             requests += ((key, read % (len(key), key)), (key, _EXPIRES % (len(key), key)))
         replies = self._execute(requests)
@@ -136,8 +144,9 @@ class TargetStore(ShardRouter):
             keys.items(), replies[::2], replies[1::2], strict=True
         ):
             if value is not None and (value, ends_ms, 0) == (stored.string, -1, stored.expires_ms):
-                continue  # as most are, so this is quick
-            is_readable = value is None or isinstance(value, bytes)  # else it has another type
+                continue  # Fast path for the common case: an equal string without an expiry.
+            # An error reply, such as WRONGTYPE, means that the key has another type in the target.
+            is_readable = value is None or isinstance(value, bytes)
             found = [value] if stored.dump and value is not None else value
             try:
                 is_like = is_readable and stored.is_equivalent(
@@ -154,6 +163,9 @@ class TargetStore(ShardRouter):
     # ---- Requests ----
 
     def ask(self, command: str, key: bytes) -> Reply:
-        """The reply to a request about this key. Raises NoPrimaryError."""
+        """Send a command whose only argument is this key, and return the reply.
+
+        Raises NoPrimaryError.
+        """
         (reply,) = self._execute([(key, encode_request([command.encode(), key]))])
         return reply
