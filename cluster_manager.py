@@ -1,9 +1,9 @@
-"""``kv-cluster``: the command line that starts, monitors, changes and stops clusters, local or remote.
+"""``kv-cluster``: the command that starts, monitors, changes and stops local or remote clusters.
 
     python cluster_manager.py start     # three nodes on ports 6379 to 6381
     python cluster_manager.py status
 
-``kvstore/cli/subcommands.py`` has the table of subcommands, and ``kvstore/cli/actions.py`` runs them.
+``kvstore/cli/subcommands.py`` defines the subcommands, and ``kvstore/cli/actions.py`` runs them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
+# With PYTHONSAFEPATH set, Python does not add this script's directory to the path by itself.
+sys.path.append(str(Path(__file__).resolve().parent))
 
 import kvstore.startup  # noqa: F401  # first: see kvstore/startup.py
 
@@ -43,7 +44,7 @@ EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
 def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT) -> int:
     """Run the command line; returns the exit status."""
     open_standard_streams()
-    # The nodes outlive this program. Python would warn about that with -X dev.
+    # The node processes are meant to outlive this program, so silence the warning of ``-X dev``.
     warnings.filterwarnings("ignore", "subprocess [0-9]+ is still running", ResourceWarning)
     args = sys.argv[1:] if argv is None else argv
     options, server_args = _parse_args(args)
@@ -65,9 +66,9 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
 
 
 def _parse_args(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | None]:
-    """The options, and the flags for the servers: what follows ``--``, or None without it.
+    """Return the parsed options, and the server flags that follow ``--`` (None without ``--``).
 
-    Invalid arguments exit with status 2.
+    Exits with status 2 if the arguments are invalid.
     """
     args, server_args = list(argv), None
     if "--" in args:
@@ -78,7 +79,7 @@ def _parse_args(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | No
 
 
 def _describe_error(error: Exception, data_dir: Path) -> str:
-    """The text of an error; if files are another user's, also how to get them back."""
+    """Return the message for an error. If another user owns the data files, say how to fix that."""
     if not isinstance(error, OSError) or not error.filename:
         return str(error)
     path = Path(error.filename)

@@ -1,6 +1,6 @@
-"""The parser of the spelling with a flag, ``--action ACTION``.
+"""The parser for ``kv-cluster --action NAME``, the alternative to ``kv-cluster NAME``.
 
-Scripts rely on it: its errors stay as they are, and it ignores ``KV_ENDPOINTS``.
+Scripts rely on this form. So its error messages must not change, and it ignores ``KV_ENDPOINTS``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.client.terminal_output import ArgumentParser, print_text
 from kvstore.text.manual_links import SERVER_NAME
 from kvstore.version import VERSION
 
-# The options that go with each action; True if the action needs the option.
+# For each action, the options that it accepts. An option maps to True if it is required.
 _OPTIONS: Final = {
     name: {flag: False for flag in row.flags if flag not in COMMON_FLAGS}
     | ({row.operand_flag or "FILE": row.needs_operand} if row.operand else {})
@@ -37,7 +37,10 @@ def has_action_flag(args: Sequence[str]) -> bool:
 
 
 def parse_action_flag(args: Sequence[str], server_args: Sequence[str] | None) -> argparse.Namespace:
-    """The options of ``--action ACTION ...``. Exits after the help, and with 2 if one is wrong."""
+    """Parse the arguments of ``kv-cluster --action NAME ...``, and return the options.
+
+    Exits after printing the help, or with status 2 if an argument is invalid.
+    """
     parser = ArgumentParser(
         usage="%(prog)s --action ACTION [--nodes N] [--base-port PORT] [--data-dir DIR] "
         "[-- SERVER-FLAGS]\n       %(prog)s --action ACTION --endpoints HOST:PORT,...",

@@ -1,7 +1,7 @@
 """Runs the subcommands of ``kv-cluster``.
 
-``ClusterManager`` does the work on this host. With endpoints it is ``ClusterOperator``, which needs the
-nodes' client ports only.
+``ClusterManager`` does the work for a cluster on this host. If endpoints are given,
+``ClusterOperator`` does it instead, using only the nodes' client ports.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
     secret_file = options.cluster_secret_file
     use_cluster_secret(ClusterSecret(secret_file) if secret_file else None)
     if options.action == "manual":
-        with suppress(BrokenPipeError):  # as after `| head`
+        with suppress(BrokenPipeError):  # The reader may quit early, as `| head` does.
             show_manual(options.operands)
     elif options.action == "completion":
         print_line(completion_script(options.operands[0]))
@@ -68,14 +68,18 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
 
 
 def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
-    """The nodes warn too, but only in their logs."""
-    with suppress(ConfigError):  # some flags are valid only beside the recorded ones
+    """Warn if the memory limit is very small. The nodes warn too, but only in their logs."""
+    # Ignore errors, because some flags are valid only together with those in cluster.json.
+    with suppress(ConfigError):
         if warning := tiny_memory_warning(parse_settings(server_args or (), {}).memory_bytes_max):
             print_error(f"Warning: {warning}")
 
 
 def _variable_names_local_cluster(options: argparse.Namespace, server_script: Path) -> bool:
-    """Whether KV_ENDPOINTS names nodes of the data directory, so that their manager can do more."""
+    """Return whether KV_ENDPOINTS names the nodes that the local data directory holds.
+
+    The local manager is then used, because it can do more than a remote operator.
+    """
     try:
         if options.expected_endpoints and (options.data_dir / RECORD_NAME).exists():
             _local_manager(options, None, server_script)
@@ -88,7 +92,10 @@ def _variable_names_local_cluster(options: argparse.Namespace, server_script: Pa
 def _local_manager(
     options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path
 ) -> ClusterManager:
-    """The manager of the data directory. Raises ConfigError if KV_ENDPOINTS names another cluster."""
+    """Return the manager for the data directory.
+
+    Raises ConfigError if KV_ENDPOINTS names a different cluster.
+    """
     base_port = options.base_port
     if base_port is None and ClusterRecord.load(options.data_dir / RECORD_NAME) is None:
         base_port = BASE_PORT_DEFAULT
@@ -142,7 +149,8 @@ def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> i
     elif creates_cluster_by_restore(options):
         _restore(manager, options)
     else:
-        # `--action status` has always shown three nodes that are down, and scripts read --json.
+        # If there is no cluster, plain `status` fails with a message that says so. But scripts rely
+        # on `--action status` and on --json, so those list the default nodes as down instead.
         is_report = options.action == "status" and not (
             options.json or options.wait or options.watch
         )
@@ -178,7 +186,7 @@ def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
 
 
 def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> None:
-    """Run a restore that leaves the cluster running: of single keys, or to a file."""
+    """Run a restore that leaves the cluster running: of selected keys, or into a backup file."""
     report, progress = print_line, progress_printer()
     directories = _source_directories(options) or operator.restore_places or [options.data_dir]
     if options.keys:
@@ -242,7 +250,7 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
 
 
 def _acl_file(source: str) -> Path:
-    """Raises ConfigError if the source of an import has keys instead of users."""
+    """Return the path of the ACL file to import. Raises ConfigError if the source holds keys."""
     if "://" in source or (Path(source).is_file() and not is_acl_file(Path(source))):
         raise ConfigError("--cluster-secret-file imports only an ACL file. Keys need a login")
     return Path(source)
@@ -253,7 +261,8 @@ def _show_status(operator: ClusterOperator, options: argparse.Namespace) -> int:
     if options.watch:
         return watch_status(operator)
     status = status or operator.health()
-    # A node that has died leaves its pid file, and one that was stopped does not.
+    # The cluster was stopped on purpose if no node runs and no pid file is left. A node that has
+    # crashed leaves its pid file behind.
     is_stopped = all(node.managed and not node.alive and not node.role for node in status.nodes)
     is_stopped &= not any(node.pid_file.exists() for node in operator.nodes)
     return print_status(status, options, is_stopped=is_stopped)
@@ -279,7 +288,10 @@ def _migrate(operator: ClusterOperator, options: argparse.Namespace) -> None:
 
 @contextmanager
 def _output_file(options: argparse.Namespace) -> Iterator[Path]:
-    """The file to write; says afterwards if it replaced one. ManagerError if it can't be made."""
+    """Yield the path of the output file, and afterwards tell the user if a file was replaced.
+
+    Raises ManagerError if the path is a directory, or if its parent directory is missing.
+    """
     path = Path(options.to)
     if path.is_dir() or not path.parent.is_dir():
         wrong = (

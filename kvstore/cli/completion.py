@@ -1,4 +1,4 @@
-"""Completion scripts of ``kv-cluster`` for bash, zsh and fish, generated from the table."""
+"""Generates ``kv-cluster``'s completion scripts for bash, zsh and fish from ``SUBCOMMANDS``."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from kvstore.cli.subcommands import DATA_DIR_DEFAULT, FLAGS, SHELLS, SUBCOMMANDS
 from kvstore.system.host_checks import RECORD_NAME
 
 _PATH_METAVARS: Final = ("FILE", "DIR")
-# The subcommands that take the name of a node that exists.
+# The subcommands whose operand is the name of an existing node.
 _TAKE_NODE: Final = ("start", "stop", "restart", "remove", "replace", "failover")
-# Prints the names in the record of the data directory $dir. Python would take too long to start.
+# A shell command that prints the node names in $dir/cluster.json. It uses grep, because Python
+# would start too slowly for a completion.
 _LIST_NODES: Final = (
     f"""grep -so '"[A-Za-z0-9_.-]*": {{"port"' "$dir/{RECORD_NAME}" | cut -d'"' -f2"""
 )
 
-# It needs nothing of the package bash-completion. Without a match, bash completes file names.
+# This script works without the package bash-completion. If nothing matches, bash completes file
+# names.
 _BASH: Final = """\
 _kv_cluster() {{
     local word=${{COMP_WORDS[COMP_CWORD]}} choices= dir={data_dir} i
@@ -75,7 +77,11 @@ def _operand_choices() -> dict[str, Sequence[str]]:
 
 
 def _choices_by_pattern() -> dict[str, str]:
-    """The choices for each shell pattern that matches ``SUBCOMMAND,WORD``."""
+    """Return the completions to offer, keyed by a shell ``case`` pattern.
+
+    The scripts match the patterns against "SUBCOMMAND,WORD", where WORD is being completed. For
+    example, "stop,-*" selects the flags of ``stop``.
+    """
     flags = {f"{name},-*": (*row.flags, "--help") for name, row in SUBCOMMANDS.items()}
     operands = {f"{name},*": choices for name, choices in _operand_choices().items()}
     return {pattern: " ".join(choices) for pattern, choices in (flags | operands).items()}

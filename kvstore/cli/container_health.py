@@ -1,7 +1,7 @@
 """The image's HEALTHCHECK: exits with 0 if the container's node or proxy serves, else with 1.
 
-It reads the port and the TLS files from that process's arguments, and needs no password. A container
-that runs neither program counts as healthy.
+It takes the port and the TLS files from the arguments of the node's or proxy's process, and needs
+no password. A container that runs neither program counts as healthy.
 """
 
 from __future__ import annotations
@@ -25,18 +25,22 @@ from kvstore.settings.parsing import parse_settings
 
 TIMEOUT_S: Final = 4.0
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1"}
-_PROXY_REPLY_LINES: Final = 6  # of ONCE PROXY. The last says whether the node serves
+# The number of lines in a node's reply to ONCE PROXY. The last line says whether the node serves.
+_PROXY_REPLY_LINES: Final = 6
 
 
 def node_problem(argv: Sequence[str], environ: Mapping[str, str], stdin: Path | None = None) -> str:
-    """Why the node with these arguments does not serve; "" if it does. Raises OSError, ConfigError."""
+    """Return why the node started with these arguments does not serve, or "" if it does.
+
+    Raises OSError or ConfigError.
+    """
     settings = parse_settings(argv, environ, stdin)
-    # On "::" a node serves IPv4 too, and a container may lack ::1.
+    # Use IPv4 even if the node listens on "::". It accepts IPv4 too, and a container may lack ::1.
     host = {**_LOOPBACK, "::": "127.0.0.1"}.get(settings.host, settings.host)
     sock = _connect(host, settings.port, settings.unix_socket)
     if settings.tls_cert is not None and settings.port:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        # No secret is sent, and the certificate need not name this address.
+        # Skip verification. We send no secret, and the certificate may not name this address.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(settings.tls_cert, settings.tls_key)
         sock = context.wrap_socket(sock)
@@ -51,7 +55,10 @@ def node_problem(argv: Sequence[str], environ: Mapping[str, str], stdin: Path | 
 
 
 def proxy_problem(argv: Sequence[str]) -> str:
-    """Why no node answers through the proxy with these arguments; "" if one does. Raises OSError."""
+    """Return why PING fails through the proxy started with these arguments, or "" if it works.
+
+    Raises OSError.
+    """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, default=6379)
@@ -78,7 +85,7 @@ def _shown(reply: bytes) -> str:
 
 
 def _mount_namespace(pid: int | str) -> Path | None:
-    """None if the kernel does not tell."""
+    """Return the process's mount namespace, or None if it can't be read."""
     try:
         return Path(f"/proc/{pid}/ns/mnt").readlink()
     except OSError:
@@ -86,12 +93,16 @@ def _mount_namespace(pid: int | str) -> Path | None:
 
 
 def container_problem() -> str:
-    """Check the oldest node or proxy of this container. Raises OSError or ConfigError."""
+    """Return the problem of the first node or proxy process in this container, or "" if none.
+
+    Raises OSError or ConfigError.
+    """
     mounts = _mount_namespace("self")
     for process in psutil.process_iter():
         argv, environ, directory = [], {}, ""
         with suppress(psutil.Error, OSError):
-            if _mount_namespace(process.pid) == mounts:  # a pod may share its pids
+            # Skip other containers' processes, which are visible if a pod shares its pid namespace.
+            if _mount_namespace(process.pid) == mounts:
                 argv, environ, directory = process.cmdline(), process.environ(), process.cwd()
         program = Path(argv[1]).name if len(argv) > 1 and "python" in argv[0] else ""
         if program in ("kv-store-server", "kv-proxy"):

@@ -1,20 +1,25 @@
-"""The hooks of the Helm chart (``deploy/helm/``), which tell Kubernetes what a majority needs.
+"""The Helm chart's hooks (``deploy/helm/``), which keep Kubernetes from breaking the majority.
 
     before-start --size N       in a new pod, before its node starts
     before-stop                 in a pod that is being deleted, before its node gets SIGTERM
     before-upgrade --size N     in a job, before Helm changes anything
-    before-rollback --size N    the same, also while a node is down
+    before-rollback --size N    like before-upgrade, but also allowed while a node is down
     set-users FILE              in a job, after an install, an upgrade or a rollback
 
-Rule 1: the members are the pods whose ordinal is below the size. The others are removed while they
-still run, and never join.
-Rule 2: a pod that is deleted keeps its node running while the majority needs it.
-Rule 3: "no cluster yet" and "can't ask right now" are never taken for "no majority".
-Rule 4: each hook can run again, also after an interruption.
+Rule 1: the members are the pods whose ordinal is below the size. Pods with a higher ordinal are
+removed from the cluster while they still run, and are not allowed to join.
 
-They take the cluster and the TLS files from the variables of ``kv-cluster``, and a pod's name from
-POD. The cluster secret is the file ``cluster-secret`` beside KV_PASSWORD_FILE. "helm template"
-gives before-upgrade two more variables: MAY_BE_FIRST_SYNC and PASSWORD_IS_RANDOM.
+Rule 2: a pod that is being deleted keeps its node running while the majority depends on it.
+
+Rule 3: a hook never concludes that the majority is lost merely because the cluster does not exist
+yet, or because DNS is failing.
+
+Rule 4: each hook is safe to run again, even after an interruption.
+
+The hooks take the endpoints and TLS files from the environment variables of ``kv-cluster``, and the
+pod's name from POD. The cluster secret is the file ``cluster-secret`` beside KV_PASSWORD_FILE. If
+the chart was rendered by "helm template", as Argo CD does, before-upgrade also gets
+MAY_BE_FIRST_SYNC and, if the chart generates the password, PASSWORD_IS_RANDOM.
 """
 
 from __future__ import annotations
@@ -43,40 +48,48 @@ from kvstore.text.progress_reports import ManagerError, Report
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 DATA_DIR: Final = Path("/data")
-PASSWORD_FILE: Final = Path("/etc/kv-store/password")  # without KV_PASSWORD_FILE
-# What a removed member's directory keeps. The first holds its data until the next removal.
+PASSWORD_FILE: Final = Path("/etc/kv-store/password")  # the default if KV_PASSWORD_FILE is unset
+# A removed member's data is moved into this subdirectory, and stays there until the next removal.
+# The entries in _KEPT_NAMES are not moved.
 REMOVED_NAME: Final = "removed"
 _KEPT_NAMES: Final = (REMOVED_NAME, "backups", "lost+found")
 SIZE_MIN: Final = 3
-MEMBERS_WAIT_S: Final = 90.0  # for an election, or until a changed secret has reached the nodes
+# How long before-start waits for the list of members. That covers an election, and the time until a
+# changed secret has reached the nodes.
+MEMBERS_WAIT_S: Final = 90.0
 POLL_S: Final = 1.0
-# A cluster that is not seen to serve for so long has no service to lose. An election is much
-# shorter, and a changed secret reaches all pods in about a minute.
+# If the cluster is not seen serving for this long, before-stop lets the pod go, because there is no
+# service left to protect. An election is much shorter, and a changed secret reaches all pods in
+# about a minute.
 OUTAGE_S_MAX: Final = 120.0
-# The jobs before an upgrade or a rollback are killed after 240 s, because they must not remove a
-# member once Helm has given up. They stop waiting in time to say which node is not ready, and why.
+# Kubernetes kills the before-upgrade and before-rollback jobs after 240 s, so that they can't
+# remove a member after Helm has given up. They stop waiting earlier than that, so they can still
+# report which node is not ready, and why.
 JOB_WAIT_S_MAX: Final = 180.0
 _NO_CLUSTER: Final = "There is no cluster yet, so nothing is checked."
 _SKIP: Final = "skip this hook (helm: --no-hooks; Argo CD: sync with --strategy apply)"
 
 
 def is_beyond(node_id: str, stateful_set: str, size: int) -> bool:
-    """Whether a node is a pod that the StatefulSet does not have at this size."""
+    """Return whether the node is a pod of this StatefulSet with an ordinal of ``size`` or more."""
     name, _, ordinal = node_id.rpartition("-")
     return name == stateful_set and ordinal.isdecimal() and int(ordinal) >= size
 
 
 def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, report: Report) -> None:
-    """Set a removed member's data aside. Raises ManagerError if the pod would join beyond ``size``.
+    """Move the data aside if this pod's node was removed from the cluster, so that it joins anew.
 
-    Only a new pod does that. A removed node's container restarts before its pod is deleted, and
-    must not join again then.
+    Raises ManagerError if a pod with an ordinal of ``size`` or more would join.
+
+    This runs in an init container, so only once for each new pod. That is deliberate: a removed
+    node's container restarts until its pod is deleted, and must not join again in the meantime.
     """
     path = data / IDENTITY_NAME
     identity = decode_identity(path, path.read_bytes()) if path.exists() else None
     is_member = identity is not None and bool(identity.cluster_id)
     if identity is not None and is_member:
-        # Only these can have been scaled away, and the others must not wait after a restart of all.
+        # Only a pod with an ordinal of SIZE_MIN or more can have been removed by scaling down. The
+        # others must not wait for the cluster, which can't serve without them after a full restart.
         may_be_removed = is_beyond(pod, pod.rpartition("-")[0], SIZE_MIN)
         status = _await_members(cluster, MEMBERS_WAIT_S if may_be_removed else 0)
         if may_be_removed and (failure := dns_failure(status)):
@@ -98,7 +111,7 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
 
 
 def _await_members(cluster: ClusterOperator, within_s: float) -> ClusterStatus:
-    """The status, once the cluster serves or the time is over."""
+    """Wait up to ``within_s`` for the cluster to serve, and return its latest status either way."""
     seen: deque[ClusterStatus] = deque(maxlen=1)
     with suppress(ManagerError):
         cluster.await_ready((), within_s=within_s, check=seen.append)
@@ -106,7 +119,10 @@ def _await_members(cluster: ClusterOperator, within_s: float) -> ClusterStatus:
 
 
 def _set_aside(data: Path) -> None:
-    """Move a node's files into a subdirectory. After an interruption, the next call finishes it."""
+    """Move a node's files into the subdirectory REMOVED_NAME.
+
+    The identity file moves last, so if this is interrupted, the next start of the pod finishes it.
+    """
     removed = data / REMOVED_NAME
     if (removed / IDENTITY_NAME).exists():
         shutil.rmtree(removed)
@@ -117,7 +133,7 @@ def _set_aside(data: Path) -> None:
 
 
 def stop_risk(status: ClusterStatus, pod: str) -> str:
-    """Why stopping this pod's node may stop the service; "" if it can't."""
+    """Return why stopping this pod's node could cause an outage, or "" if it is safe."""
     if failure := dns_failure(status):
         return f"can't ask right now whether the majority needs it: {failure}"
     if not status.healthy:
@@ -139,7 +155,8 @@ def before_stop(
     while reason := stop_risk(status := get_status(), pod):
         if status.healthy or (dns_failure(status) and is_node_serving()):
             outage = Deadline(clock, OUTAGE_S_MAX)
-        outage.extend_on_progress(status)  # The node that is loading may restore the majority.
+        # Keep waiting while a node is loading its data, because it may restore the majority.
+        outage.extend_on_progress(status)
         if outage.has_passed:
             return
         if reason != reported:
@@ -151,15 +168,17 @@ def before_stop(
 def shrink(
     cluster: ClusterOperator, stateful_set: str, size: int, report: Report, *, needs_all: bool
 ) -> None:
-    """Remove the members beyond ``size``. Raises ManagerError if that, or an update, is not safe.
+    """Remove the members whose ordinal is ``size`` or more, once the remaining ones are ready.
 
-    With ``needs_all``, the members that stay must be ready even if none is removed.
+    With ``needs_all``, the remaining members must be ready even if none is removed. Raises
+    ManagerError if they are not, because the change would then be unsafe.
     """
     status = cluster.status()
     if has_no_cluster(status):
         report(_NO_CLUSTER)
         return
-    # A rollback may be the cure for a cluster without a primary, unless it may drop members.
+    # Don't make a rollback wait for a primary, because the rollback may be what repairs the
+    # cluster. Wait only if members may have to be removed, or if we can't tell.
     is_hidden = not status.is_known or dns_failure(status)
     may_shrink = is_hidden or any((node.voters or 0) > size for node in status.nodes)
     seen = deque([status], maxlen=1)
@@ -177,14 +196,15 @@ def shrink(
         try:
             cluster.remove(name, report)
         except ManagerError:
-            # Another run was faster, or a primary has removed itself before it could answer.
+            # The member may be gone despite the error. Another run of this hook may have removed
+            # it, or it was the primary, and removed itself before it could reply.
             if cluster.await_ready(()).member(name):
                 raise
         cluster.await_ready(staying)
 
 
 def _refusal(status: ClusterStatus, stateful_set: str, error: ManagerError) -> str:
-    """Why an upgrade or a rollback is refused, and what to do."""
+    """Return the message that says why an upgrade or a rollback is refused, and what to do."""
     if failure := dns_failure(status):
         return (
             f"nothing was changed, because this hook can't ask right now: {failure}. The nodes "
@@ -200,10 +220,11 @@ def _refusal(status: ClusterStatus, stateful_set: str, error: ManagerError) -> s
 
 
 def is_first_sync(cluster: ClusterOperator, stateful_set: str, env: Mapping[str, str]) -> bool:
-    """Whether Argo CD runs before-upgrade for a release that it has yet to install.
+    """Return whether Argo CD is running before-upgrade for a release that is not installed yet.
 
-    Then neither DNS nor the secret need be there. Kubernetes gives the job a variable for each
-    service that exists.
+    In that case the pods' DNS names and the secret may not exist. An installed release is
+    recognized by the environment variable that Kubernetes sets for its service, or by a node that
+    answers.
     """
     service_link = f"{stateful_set}-store-service-host".replace("-", "_").upper()
     if "MAY_BE_FIRST_SYNC" not in env or service_link in env:
@@ -214,7 +235,7 @@ def is_first_sync(cluster: ClusterOperator, stateful_set: str, env: Mapping[str,
 
 
 def check_password_is_kept(password_file: Path, stateful_set: str, env: Mapping[str, str]) -> None:
-    """Raises ManagerError if a sync would replace the generated password with another."""
+    """Raise ManagerError if an Argo CD sync would replace the password with a new random one."""
     if "PASSWORD_IS_RANDOM" in env and password_file.exists():
         raise ManagerError(
             "nothing was changed, because this sync would replace the password with a random one: "

@@ -1,7 +1,7 @@
 """``kv-cluster manual``: lists, shows and searches the pages of the manual.
 
-``manual_build.py`` copies the pages into ``kvstore/manual/`` with the paths that they have in the source code,
-where they are read in place.
+In a source checkout, the pages are read where they are. For an installed package,
+``manual_build.py`` copies them into ``kvstore/manual/``, keeping their relative paths.
 """
 
 from __future__ import annotations
@@ -28,20 +28,26 @@ from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
 from kvstore.text.progress_reports import ManagerError
 
 _ROOT: Final = Path(MANUAL_ROOT)
-# Pages for developers, history and files to copy are found only where a user's page says less.
+# Pages that rank lower in a search than the user guides: developer documentation, the changelog,
+# ADRs, examples and deployment files.
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|tests/|bench"
 )
-_FOR_USERS: Final = "Test your application"  # a section of such a page
-_ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')  # for links to a former heading
-_COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)  # marks a generated or tested block
-# The whole text of a file that stays because released messages name it.
+# This section is meant for users, so it ranks normally although it is in a developer's page.
+_FOR_USERS: Final = "Test your application"
+# An HTML anchor, which keeps links to a heading's former name working.
+_ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')
+# An HTML comment, which marks a generated or tested block. It is not shown to the reader.
+_COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)
+# Matches the stub of a page that has moved. The stub is kept because messages in released versions
+# still name the old page.
 _MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
 _SECONDARY_WEIGHT: Final = 0.3
 _HEADING_WEIGHT: Final = 1.5
 _PHRASE_WEIGHT: Final = 0.6
 _SYNONYM_WEIGHT: Final = 0.9
-# Released pages name ADRs that were merged or superseded since. Each leads to its successor.
+# Maps the number of each merged or superseded ADR to that of its successor, because pages of
+# released versions still link to the old numbers.
 _ADR_SUCCESSORS: Final = {5: 18, 7: 18, 8: 3, 10: 28, 11: 18, 14: 19, 16: 9}
 SHOWN_SECTIONS_MAX: Final = 3
 OTHER_SECTIONS_MAX: Final = 6
@@ -49,7 +55,11 @@ OTHER_SECTIONS_MAX: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A heading with the text up to the next heading. ``with_subsections`` goes on below deeper ones."""
+    """One heading of a page, with its text.
+
+    ``text`` ends at the next heading. ``with_subsections`` also includes the deeper sections that
+    follow, unless this is the page's title.
+    """
 
     page: str
     heading: str
@@ -59,7 +69,7 @@ class Section:
 
 @cache
 def pages() -> dict[str, Path]:
-    """The files of the manual by their names: ``quickstart``, ``adr/0001-...``, ``deploy/alerts.yml``."""
+    """Return the manual's files by page name, such as ``quickstart`` or ``deploy/alerts.yml``."""
     return {name: path for name, path in _list_files().items() if not _read_redirect(path)}
 
 
@@ -68,7 +78,7 @@ def _list_files() -> dict[str, Path]:
 
 
 def _read_redirect(path: Path) -> str:
-    """The link to the new place of a page that has moved; "" for any other file."""
+    """Return the link to the new location if this file is the stub of a moved page, or else ""."""
     moved = _MOVED.fullmatch(path.read_text(encoding="utf-8", errors="replace"))
     return moved[1] if moved else ""
 
@@ -78,7 +88,7 @@ def _page_name(path: str) -> str:
 
 
 def show_manual(arguments: Sequence[str]) -> None:
-    """Print the list of pages, a page, or the best sections. Raises ManagerError if nothing matches."""
+    """Print the contents, a page, or search results. Raises ManagerError if nothing matches."""
     if not pages():
         raise ManagerError(f"this copy has no manual: README.md and docs/ are missing in {_ROOT}")
     if not arguments:
@@ -98,7 +108,8 @@ def show_manual(arguments: Sequence[str]) -> None:
             f"pages: {CLUSTER} manual"
         )
     shown = _best_of_each_meaning(found, query)
-    commands = dict.fromkeys(map(_command_for, found))  # releases repeat their headings
+    # Remove duplicates, because the changelog repeats the same headings for each release.
+    commands = dict.fromkeys(map(_command_for, found))
     others = [each for each in commands if each not in map(_command_for, shown)]
     lines = ["\n\n".join(f"From the page {s.page}:\n\n{s.with_subsections}" for s in shown)]
     if others:
@@ -107,8 +118,8 @@ def show_manual(arguments: Sequence[str]) -> None:
 
 
 def _parse_page_and_query(arguments: Sequence[str]) -> tuple[str | None, str]:
-    """The page that the first argument names, if any, and the words to search for."""
-    # A link of the manual works as it stands: CLUSTERING.md#high-availability.
+    """Return the page that the first argument names, if any, and the words to search for."""
+    # Accept a link as it appears in the manual, such as CLUSTERING.md#high-availability.
     first, _, anchor = arguments[0].partition("#")
     page = _find_page(first)
     query = " ".join((anchor, *arguments[1:])).strip()
@@ -121,20 +132,21 @@ def _parse_page_and_query(arguments: Sequence[str]) -> tuple[str | None, str]:
 
 
 def _find_heading(query: str, page: str) -> str:
-    """The heading that the query names, perhaps by a former name; "" if there is none."""
+    """Return the page's heading whose current or former name equals the query, or else ""."""
     text = pages()[page].read_text(encoding="utf-8")
     for anchors, heading in re.findall(rf"^((?:{_ANCHOR.pattern})*)##+ (.+)", text, re.MULTILINE):
         names = heading, *re.findall(r'"(.+?)"', anchors)
-        # An anchor drops punctuation, so it has "cant" for "can't".
+        # Compare without spaces and punctuation, because an anchor has "cant" for "can't".
         if "".join(tokens(query)) in ("".join(tokens(name)) for name in names):
             return str(heading)
     return ""
 
 
 def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]:
-    """The best section, and from other pages the best ones whose headings have the whole query.
+    """Choose the sections to show: the best match, and up to two more from other pages.
 
-    A word may mean several things, as "sessions" and "cache" do. No ranking can tell which is meant.
+    A further section is shown only if its heading has every significant word of the query. A word
+    such as "sessions" or "cache" has several meanings, and no ranking can tell which one is meant.
     """
     by_page = {found[0].page: found[0]}
     for section in found:
@@ -144,7 +156,10 @@ def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]
 
 
 def _find_page(typed: str) -> str | None:
-    """The page with this path or name, also in the singular. Of an ADR, only the number counts."""
+    """Return the page with this path or name, or None.
+
+    The name may lack a plural "s". An ADR is found by its number alone.
+    """
     name = _page_name(typed)
     if adr := re.match(r"adr/([0-9]{1,4})\b", name):
         number = int(adr[1])
@@ -195,7 +210,7 @@ def sections(page: str) -> Iterator[Section]:
     """The sections of a page. A file that is not Markdown is one section."""
     path = pages()[page]
     text = path.read_text(encoding="utf-8")
-    # A comment in a block of code is no heading.
+    # Match code blocks too, in order to skip them: a "# comment" inside one is not a heading.
     marks = re.finditer(r"^ *```.*?^ *```|^(#+) ([^\n]+)", text, re.MULTILINE | re.DOTALL)
     headings = [(m.start(), len(m[1]), m[2]) for m in marks if m[1] and path.suffix == ".md"]
     headings = [*(headings or [(0, 1, "")]), (len(text), 0, "")]
@@ -206,11 +221,11 @@ def sections(page: str) -> Iterator[Section]:
 
 
 def search(query: str, page_names: Sequence[str]) -> list[Section]:
-    """The sections that have words of the query or their synonyms, the best first.
+    """Return the sections that contain words of the query or their synonyms, best first.
 
-    A heading that is the query comes first, and ADRs come last. The others are ranked by BM25, with
-    more weight for a word in the heading, above all a short one, for sections that have all words,
-    and for a heading that is phrased like the query.
+    A section whose heading equals the query comes first, and ADRs come last. The rest is ranked by
+    BM25. A section scores higher if a word is in its heading (especially a short heading), if it
+    has more of the query's words, and if its heading is phrased like the query.
     """
     query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
@@ -239,7 +254,8 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
         points = sum(scores) * sum(map(bool, scores))
         points *= 1 + _PHRASE_WEIGHT * _measure_phrase_overlap(query, section.heading)
         points *= _SECONDARY_WEIGHT if _is_secondary(section) else 1
-        # Of a page's equal headings the first stays first: in the CHANGELOG, the newest release's.
+        # When searching one page, ignore the score of headings that equal the query, so that they
+        # keep their order. In the changelog, the newest release then comes first.
         is_tied = is_named and len(page_names) == 1
         return is_named, not section.page.startswith("adr/"), 0 if is_tied else points
 
@@ -249,14 +265,15 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
 
 @cache
 def _count_stems(text: str) -> Counter[str]:
-    # A link's address repeats the heading of another section, which is the better answer.
+    # Don't count the targets of links. A target repeats the heading of another section, and that
+    # section is the better match.
     return Counter(stems(re.sub(r"\]\(\S+?\)", "", _strip_markup(text))))
 
 
 def _measure_phrase_overlap(query: str, heading: str) -> float:
-    """The share of the query's pairs of adjacent words that the heading has too.
+    """Return the fraction of the query's adjacent word pairs that also occur in the heading.
 
-    Stopwords count here, because they tell "how many nodes" from "a node is dead".
+    Stopwords are included here, because they distinguish "how many nodes" from "a node is dead".
     """
     pairs = {*pairwise(stems(query))}
     return len(pairs.intersection(pairwise(stems(heading)))) / max(len(pairs), 1)

@@ -1,6 +1,7 @@
-"""The build step that puts the manual into the wheel and the sdist. ``pyproject.toml`` names it.
+"""The build step that puts the manual into the wheel and the sdist.
 
-Only setuptools loads this module, in the root of the source code, where ``kvstore`` can't be imported.
+``pyproject.toml`` registers it, and only setuptools loads it. It runs in the root of the source
+tree, and can't import ``kvstore`` at that point.
 """
 
 from __future__ import annotations
@@ -18,16 +19,17 @@ def _manual_files() -> list[str]:
 
 
 class BuildWithManual(build_py):
-    """Also copies the manual to ``kvstore/manual/``."""
+    """The ``build_py`` command, extended to copy the manual to ``kvstore/manual/``."""
 
     def run(self) -> None:
         super().run()
         target = Path(self.build_lib, "kvstore", "manual")
-        shutil.rmtree(target, ignore_errors=True)  # an earlier build may have left deleted pages
+        # An earlier build may have left pages that have since been deleted.
+        shutil.rmtree(target, ignore_errors=True)
         for name in _manual_files():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(name, target / name)
 
     def get_source_files(self) -> list[str]:
-        """The files for the sdist."""
+        """Return the files for the sdist, including those of the manual."""
         return [*super().get_source_files(), *_manual_files()]

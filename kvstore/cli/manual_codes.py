@@ -1,4 +1,4 @@
-"""What ``kv-cluster manual`` says about a problem code, or about the name of an alert."""
+"""Lets ``kv-cluster manual`` explain a problem code (NODE_DOWN) or an alert (NodeIsDown)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ _WIDTH: Final = 80
 
 
 def explain_problem(typed: str) -> str:
-    """The summary and cure of the problem with this code; "" if there is none."""
-    # In lower case, a word such as "certificate" is a search.
+    """Return the summary and remedy for a problem code such as NODE_DOWN, or "" if unknown."""
+    # Ignore case only if the text has an underscore. A plain lowercase word such as "certificate"
+    # is meant as a search, although CERTIFICATE is a code.
     code = Code.__members__.get(typed.upper() if "_" in typed else typed)
     if code is None:
         return ""
@@ -27,13 +28,14 @@ def explain_problem(typed: str) -> str:
 
 
 def explain_alert(typed: str, rules_file: Path | None) -> str:
-    """The annotations of the alert with this name; "" if there is none."""
+    """Return the summary and description of the Prometheus alert with this name, or else ""."""
     rules = rules_file.read_text(encoding="utf-8") if rules_file else ""
     pattern = rf"- alert: ({re.escape(typed)})\n.*?annotations:(?: [&*](\w+))?"
     alert = re.search(pattern, rules, re.DOTALL | re.IGNORECASE)
     if alert is None:
         return ""
-    name, alias = alert.groups()  # in YAML, *alias repeats what follows &alias
+    # The annotations may be a YAML alias (*name). They are then found at its anchor (&name).
+    name, alias = alert.groups()
     rest = rules.partition(f"&{alias}")[2] if alias else rules[alert.end() :]
     # A template such as {{ $labels.instance }} becomes INSTANCE.
     rest = re.sub(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}", lambda field: field[1].upper(), rest)

@@ -1,11 +1,14 @@
-"""The files that make up the manual. The build runs this module alone, so it imports nothing of ours."""
+"""Lists the files that make up the manual.
+
+The build runs this module on its own, so it must not import anything from ``kvstore``.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-# Not all of deploy/: an operator may keep passwords or keys there.
+# Take only these file types from deploy/, because an operator may keep passwords or keys there.
 _DEPLOY_SUFFIXES: Final = (
     *("md", "yml", "yaml", "json", "cfg", "conf"),
     *("service", "socket", "logrotate"),
@@ -20,6 +23,9 @@ _PATTERNS: Final = (
 
 
 def manual_files(root: Path) -> list[str]:
-    """Their paths from ``root``, which is a clone or the installed ``kvstore/manual/``."""
+    """Return the paths of the manual's files, relative to ``root``.
+
+    ``root`` is a source checkout, or the installed ``kvstore/manual/``.
+    """
     paths = (path for pattern in _PATTERNS for path in sorted(root.glob(pattern)))
     return [path.relative_to(root).as_posix() for path in paths]

@@ -1,4 +1,4 @@
-"""The vocabulary of the manual's search: stems, stopwords, and synonyms for people's words."""
+"""The vocabulary of the manual's search: word stems, stopwords and synonyms."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _STOPWORDS: Final = frozenset(
     with won would you""".split()  # noqa: SIM905
 )
 _VERSION: Final = re.compile(r"(?<![\d.])\d+\.\d+\.\d+(?!\.?\d)")
-# What the manual calls it, and what people type. Commas separate words and phrases.
+# Maps a term of the manual to the comma-separated words and phrases that users may type for it.
 _SYNONYMS: Final = {
     "backup": "snapshot",
     "big": "huge, large",
@@ -61,15 +61,15 @@ _SYNONYMS: Final = {
 
 
 def significant_stems(text: str) -> set[str]:
-    """The stems of a text, without stopwords and release numbers unless it has nothing else."""
+    """Return the text's word stems. Stopwords and versions count only if it has nothing else."""
     words = tokens(_VERSION.sub("", text)) or tokens(text)
     return {*map(_stem, set(words) - _STOPWORDS or words)}
 
 
 def query_terms(query: str) -> dict[str, set[str]]:
-    """Each significant stem of a query, with the stems of its synonyms.
+    """Map each significant stem in the query to the stems of the manual's terms for it.
 
-    Each word of a phrase gets the phrase's synonyms.
+    If a phrase has a synonym, each of its words gets it: "shut" and "down" both map to "stop".
     """
     terms: dict[str, set[str]] = {stem: set() for stem in significant_stems(query)}
     padded_query = f" {' '.join(stems(query))} "
@@ -91,6 +91,6 @@ def tokens(text: str) -> list[str]:
 
 @cache
 def _stem(token: str) -> str:
-    """A word without its ending: "sizing" finds "size", "logs" "logging", "migrate" "migration"."""
+    """Strip a word's ending, so that "sizing" matches "size", and "logs" matches "logging"."""
     stem = re.sub(r"(?<=...)((at)?(ing|ed|es|e|ions?)|ies|y|(?<!s)s)$", "", token)
     return re.sub(r"(?<=..)([a-z])\1$", r"\1", stem)

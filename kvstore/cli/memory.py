@@ -25,7 +25,7 @@ from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.text.units import format_bytes
 
-_NAME_CHARS_MAX: Final = 200  # of a key in a table; --json has all of it
+_NAME_CHARS_MAX: Final = 200  # Tables truncate longer key names. --json shows them in full.
 _USAGE_TITLES: Final = ("keys", "memory", "share", "no TTL")
 
 
@@ -60,7 +60,7 @@ def _progress_bar() -> Iterator[Progress]:
 
 
 def print_report(report: Document, console: Console) -> None:
-    """Print sentences and tables. Names stay text."""
+    """Print the report as sentences and tables. Key names are never interpreted as rich markup."""
     parts: list[RenderableType] = [Text(escaped_line(line)) for line in _overview_lines(report)]
     parts.append(Text(_coverage_text(report)))
     if report["total"]["keys"]:
@@ -142,12 +142,13 @@ def _tables(report: Document, console: Console) -> Iterator[Table]:
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> Table:
-    """A table of names, which wrap, and figures, which don't."""
+    """Return a table whose first column holds names, which may wrap. The other columns don't."""
     figures = (Column(title, justify="right", no_wrap=True) for title in titles[1:])
     names = Column(titles[0], overflow="fold")
     table = Table(names, *figures, box=None, pad_edge=False, header_style="bold")
     for name, *cells in rows:
-        # The console would escape these characters too, but only after the columns are measured.
+        # Escape characters that the console can't encode now. The console would do it only after
+        # the column widths are measured, which would misalign the table.
         shown = escaped_line(name).encode(console.encoding, "backslashreplace")
         table.add_row(*map(Text, (shown.decode(console.encoding), *cells)))
     return table

@@ -28,7 +28,7 @@ WATCH_INTERVAL_S: Final = 0.5
 
 
 def watch_status(operator: ClusterOperator) -> int:
-    """Show the status again and again until Ctrl-C. It changes nothing, unlike the monitor."""
+    """Redraw the status until Ctrl-C. Unlike ``monitor``, this never restarts a node."""
     console = stdout_console()
     with suppress(KeyboardInterrupt), Live(console=console, auto_refresh=False) as live:
         while True:
@@ -38,7 +38,7 @@ def watch_status(operator: ClusterOperator) -> int:
 
 
 def show_monitor(operator: ClusterOperator) -> None:
-    """Report events with their time, and on a terminal show the status live below them."""
+    """Run the monitor and print its events with timestamps. On a terminal, add a live status."""
     console = stdout_console()
 
     def report(event: str) -> None:
@@ -68,7 +68,10 @@ def show_monitor(operator: ClusterOperator) -> None:
 def print_status(
     status: ClusterStatus, options: argparse.Namespace, *, is_stopped: bool = False
 ) -> int:
-    """Print the status; returns the matching exit status. A stopped cluster gets no alarms."""
+    """Print the status, and return the exit status: 0 if the cluster serves, or else 1.
+
+    With ``is_stopped``, the nodes were stopped on purpose, so no problems are listed.
+    """
     if options.json:
         verdict = {"degraded": status.degraded, "headline": cluster_headline(status)}
         print_text(json.dumps(asdict(status) | verdict, indent=2))
@@ -87,17 +90,18 @@ def print_status(
 
 
 def stdout_console() -> Console:
-    """A console as wide as the terminal (COLUMNS). Output that goes elsewhere gets 80 columns."""
+    """Return a console for stdout: as wide as the terminal, or 80 columns if it is redirected."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # its encoding may lack some characters
+        # Escape the characters that stdout's encoding lacks, instead of failing.
+        sys.stdout.reconfigure(errors="backslashreplace")
     return Console() if sys.stdout.isatty() else Console(width=80)
 
 
 def print_line(text: str) -> None:
-    """Print a line. If output fails, the work continues without it."""
+    """Print a line. If stdout fails, discard all further output, so that the operation goes on."""
     try:
         print_text(text)
-    except OSError as error:  # a pipe that nobody reads, a full disk, a terminal that is gone
+    except OSError as error:  # for example a closed pipe, a full disk or a lost terminal
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
             print_notice(
@@ -109,7 +113,7 @@ print_notice = safe_printer(print_error)
 
 
 def progress_printer() -> Report:
-    """A callback that prints progress when it changes: on stderr, and on a terminal only."""
+    """Return a callback that prints each new progress text on stderr, if that is a terminal."""
     last_text = ""
 
     def progress(text: str) -> None:

@@ -1,8 +1,10 @@
-"""The parser and the help of ``kv-cluster SUBCOMMAND``, and the choice of the cluster.
+"""The parser and the help of ``kv-cluster SUBCOMMAND``, and the choice of the cluster to act on.
 
-Rule 1: a flag wins over ``KV_ENDPOINTS``.
-Rule 2: a subcommand that needs the nodes' processes or files does not use the variable. It gets it as
-``expected_endpoints``, to refuse another cluster than the one that the variable names.
+Rule 1: ``--endpoints`` and ``--data-dir`` take precedence over the variable ``KV_ENDPOINTS``.
+
+Rule 2: a subcommand that needs the nodes' processes or files always acts on the local data
+directory. If ``KV_ENDPOINTS`` names a different cluster, the subcommand is refused. The option
+``expected_endpoints`` carries the variable's value for that check.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from kvstore.version import VERSION
 
 HELP_WIDTH: Final = 78
 EXIT_USAGE: Final = 2
-# What people who know other tools type.
+# Commands that users of other tools may type, each with the subcommand to suggest instead.
 _SYNONYMS: Final = {
     "up": "start",
     "down": "stop",
@@ -73,7 +75,10 @@ def version_text() -> str:
 
 
 def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> argparse.Namespace:
-    """The options of ``SUBCOMMAND ...``. Exits after the help, and with 2 if an argument is wrong."""
+    """Parse the arguments of ``kv-cluster SUBCOMMAND ...``, and return the options.
+
+    Exits after printing the help, or with status 2 if an argument is invalid.
+    """
     name, rest = _split_subcommand(args)
     row, parser = SUBCOMMANDS[name], build_parser(name)
     options, unknown = parser.parse_known_intermixed_args(rest)
@@ -93,7 +98,7 @@ def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> 
 
 
 def _split_subcommand(args: Sequence[str]) -> tuple[str, list[str]]:
-    """The subcommand's name and all other arguments. Flags may stand before it."""
+    """Return the subcommand's name and the remaining arguments. Flags may precede the name."""
     at = 0
     while at < len(args) and args[at].startswith("-"):
         at += 2 if args[at] in FLAGS and FLAGS[args[at]].metavar else 1
@@ -127,7 +132,10 @@ def _did_you_mean(typed: str, known: Iterable[str]) -> str:
 
 
 def build_parser(name: str) -> argparse.ArgumentParser:
-    """The parser of one subcommand. The options of the other subcommands get their defaults."""
+    """Build the parser for one subcommand.
+
+    The options that it returns also have the flags of all other subcommands, at their defaults.
+    """
     row = SUBCOMMANDS[name]
     usage = ("%(prog)s", row.operand, "[FLAGS]" if row.flags else "")
     examples = "".join(f"\n  {CLUSTER} {example}" for example in row.examples)
@@ -155,12 +163,12 @@ def _fill(text: str) -> str:
 
 
 def dest(flag: str) -> str:
-    """The name of a flag's value in the options."""
+    """Return the attribute under which argparse stores a flag: "data_dir" for "--data-dir"."""
     return flag.removeprefix("--").replace("-", "_")
 
 
 def add_flags(parser: argparse.ArgumentParser, helps: Mapping[str, str]) -> None:
-    """Add these flags of the table, each with its help."""
+    """Add flags from ``FLAGS`` to the parser. ``helps`` maps each flag to its help text."""
     adders = dict.fromkeys(helps, parser.add_argument)
     for names in MUTUALLY_EXCLUSIVE:
         if all(name in helps for name in names):
@@ -192,7 +200,10 @@ def _explain_unknown_flag(name: str, flag: str) -> str:
 
 
 def _take_operand(parser: argparse.ArgumentParser, name: str, options: argparse.Namespace) -> None:
-    """Check the operands, and store the operand where its flag would be."""
+    """Check the positional arguments, and store the operand under its equivalent flag.
+
+    For example, ``stop node2`` sets the same option as ``stop --node-id node2``.
+    """
     row, operands = SUBCOMMANDS[name], options.operands
     options.target_label = "--to" if "--to" in row.flags else "the argument"
     if name == "manual":
@@ -211,10 +222,11 @@ def _take_operand(parser: argparse.ArgumentParser, name: str, options: argparse.
 
 
 def check_single_node(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Exit if the options of start, stop or restart do not go with a node's name, or need one."""
+    """Exit if start, stop or restart has a flag that requires a node's name, or forbids one."""
     if options.action not in ("start", "stop", "restart"):
         return
-    if options.node_id == "":  # an unset variable of a script must not mean all nodes
+    if options.node_id == "":
+        # A script may have passed an unset variable. That must not select all nodes.
         parser.error("--node-id is empty")
     if options.force and not options.node_id:
         parser.error(f"--force goes with the name of a node: {options.action} needs none for all")
@@ -248,7 +260,7 @@ def creates_cluster_by_restore(options: argparse.Namespace) -> bool:
 def check_endpoints(
     parser: argparse.ArgumentParser, options: argparse.Namespace, server_args: Sequence[str] | None
 ) -> None:
-    """Exit if ``--endpoints`` comes with options for the nodes of this host."""
+    """Exit if ``--endpoints`` is combined with options that apply only to local nodes."""
     if options.endpoints and _has_local_options(options, server_args):
         parser.error(
             "--nodes, --base-port and flags for servers are for nodes of this host, not for "
@@ -275,7 +287,8 @@ def _apply_endpoints_variable(
     except argparse.ArgumentTypeError as error:
         parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
     options.expected_endpoints = endpoints
-    # Without --from, a restore reads ./data, whose past must not reach another cluster.
+    # Without --from, a restore reads the local data directory. Its data must not be written to a
+    # different cluster that KV_ENDPOINTS happens to name.
     needs_data_dir = options.action == "restore" and (
         creates_cluster_by_restore(options) or not getattr(options, "from")
     )

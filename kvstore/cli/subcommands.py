@@ -37,7 +37,10 @@ def _parse_seconds(text: str) -> float:
 
 
 def _parse_hosts(text: str) -> list[str]:
-    """Parse host names or IP addresses. Anything else would give a certificate that fails."""
+    """Parse a comma-separated list of host names and IP addresses for certificates.
+
+    Anything else, such as HOST:PORT, is refused, because such a certificate would match no host.
+    """
     hosts = [host.strip() for host in text.split(",")]
     for host in hosts:
         if not re.fullmatch(r"(\*\.)?\w[\w.-]*", host, re.ASCII):
@@ -51,7 +54,10 @@ def _parse_hosts(text: str) -> list[str]:
 
 
 def adopt_endpoints(text: str) -> tuple[Address, ...]:
-    """Parse addresses or URLs such as ``rediss://HOST:PORT``, and adopt the URLs' login."""
+    """Parse addresses or URLs such as ``rediss://HOST:PORT``, and return the addresses.
+
+    Any user, password or TLS setting in the URLs becomes this process's login.
+    """
     try:
         addresses, login = parse_endpoints(text, current_login())
     except ValueError as error:
@@ -62,7 +68,7 @@ def adopt_endpoints(text: str) -> tuple[Address, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Flag:
-    """The value that a flag takes. Without a ``metavar`` it takes none."""
+    """How a flag's value is parsed. A flag without a ``metavar`` takes no value."""
 
     metavar: str = ""
     parse: Callable[[str], object] = str
@@ -87,21 +93,22 @@ FLAGS: Final[Mapping[str, Flag]] = {
     **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once"), Flag()),
 }
 MUTUALLY_EXCLUSIVE: Final = (("--learner", "--witness"), ("--dry-run", "--back"))
-# Every subcommand that has --data-dir accepts these, so that a script can pass the same ones to all.
+# Every subcommand that has --data-dir accepts all of these flags, even if it does not list them. So
+# a script can pass the same flags to each subcommand.
 COMMON_FLAGS: Final = ("--timeout", "--nodes", "--base-port", "--data-dir")
 
 
 @dataclass(frozen=True, slots=True)
 class Subcommand:
-    """One row of the table."""
+    """The definition of one subcommand: its help texts, its flags and its operand."""
 
-    summary: str  # one line of the overview
+    summary: str  # its line in the top-level help
     details: str
-    examples: tuple[str, ...]  # without the program's name
-    flags: Mapping[str, str] = field(default_factory=dict)  # with the help of each
-    operand: str = ""  # as the usage shows it: in brackets if it is optional
-    operand_flag: str = ""  # the flag that takes the operand after --action
-    starts_nodes: bool = False  # then the servers' flags may follow --
+    examples: tuple[str, ...]  # command lines, without the leading "kv-cluster"
+    flags: Mapping[str, str] = field(default_factory=dict)  # each flag with its help text
+    operand: str = ""  # the positional argument as the usage shows it, in brackets if optional
+    operand_flag: str = ""  # the flag that replaces the operand in the form --action NAME
+    starts_nodes: bool = False  # If true, flags for the servers may follow "--".
 
     @property
     def needs_operand(self) -> bool:

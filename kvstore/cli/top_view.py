@@ -1,4 +1,4 @@
-"""``kv-cluster top``: TOP's report as tables, once or live."""
+"""``kv-cluster top``: displays the reply of the TOP command as tables, once or live."""
 
 from __future__ import annotations
 
@@ -35,16 +35,17 @@ from kvstore.text.units import format_bytes, format_duration, format_latency
 
 REFRESH_S: Final = 1.0
 KEY_WAIT_S: Final = 0.1
-ROWS_MAX: Final = 10  # of a list
-PROBLEMS_MIN: Final = 3  # so many are spelled out, however little room the lists then have
-COMPACT_ROWS_MAX: Final = 4  # lists as short as this have no empty line between them
-TWO_COLUMNS_WIDTH: Final = 80  # from which two short lists stand side by side
+ROWS_MAX: Final = 10  # the most rows to show in each list
+PROBLEMS_MIN: Final = 3  # Show this many problems in full, even on a small terminal.
+# If the lists are cut to this many rows or fewer, the empty lines between them are dropped too.
+COMPACT_ROWS_MAX: Final = 4
+TWO_COLUMNS_WIDTH: Final = 80  # the terminal width needed to put two lists side by side
 _PHASES: Final = ("queue", "disk", "majority", "apply")
 _phases_ms: Final = itemgetter(*(f"{phase}_ms" for phase in _PHASES))
 
 
 def show_top(operator: ClusterOperator, options: argparse.Namespace) -> None:
-    """Print the report; on a terminal, keep it up to date until q or Ctrl-C. Raises ManagerError."""
+    """Print the report; on a terminal, refresh it until q or Ctrl-C. Raises ManagerError."""
     console = stdout_console()
     with closing(DataNodes(operator)) as nodes:
         report = _fetch(nodes)
@@ -62,7 +63,10 @@ def _fetch(nodes: DataNodes) -> TopReport:
 
 
 def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -> None:
-    """Show each new report until ``q``. A thread fetches them, so a hung node delays no key."""
+    """Keep displaying the latest report until the user presses ``q``.
+
+    A separate thread fetches the reports, so a hung node does not block the keyboard.
+    """
     latest = [report]
 
     def fetch_forever() -> None:
@@ -73,7 +77,7 @@ def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -
                     while True:
                         latest[0] = _fetch(nodes)
                         time.sleep(REFRESH_S)
-            except ManagerError as error:  # the cluster may come back
+            except ManagerError as error:  # Keep trying, because the cluster may come back.
                 headline = f"Not known, and the figures are old: {error}"
                 latest[0] = {**latest[0], "headline": headline, "problems": [], "cause": None}
 
@@ -88,12 +92,16 @@ def _show_live(operator: ClusterOperator, report: TopReport, console: Console) -
 
 @contextmanager
 def _keyboard() -> Iterator[Callable[[float], bytes]]:
-    """Yields a function that waits so long for a key, without echo or Enter; b"" if none comes."""
+    """Yield a function that waits for a key press, up to a given number of seconds.
+
+    The function returns b"" on a timeout. Keys are not echoed, and need no Enter.
+    """
     is_terminal = os.isatty(0)
 
     def read_key(wait_s: float) -> bytes:
         is_ready = select.select([0] if is_terminal else [], [], [], wait_s)[0]
-        return (os.read(0, 1) or b"q") if is_ready else b""  # nothing: the terminal is gone
+        # EOF means that the terminal is gone, so treat it as "q".
+        return (os.read(0, 1) or b"q") if is_ready else b""
 
     with ExitStack() as stack:
         if is_terminal:
@@ -103,7 +111,7 @@ def _keyboard() -> Iterator[Callable[[float], bytes]]:
 
 
 def _fit(report: TopReport, console: Console) -> Segments:
-    """The view with as many rows of each list as the terminal has room for, above a footer."""
+    """Render the report and a footer, shortening the lists until they fit the terminal's height."""
     options, height = console.options.update(height=None), console.height - 1
     for rows_max in range(ROWS_MAX, 0, -1):
         view = render_top(report, console.width, rows_max)
@@ -115,7 +123,7 @@ def _fit(report: TopReport, console: Console) -> Segments:
 
 
 def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group:
-    """The headline, the problems, the likely cause, the nodes, and each list that is not empty."""
+    """Render the health summary, the problems, the likely cause, the nodes, and non-empty lists."""
     lists = _Lists(report, rows_max)
     parts = [
         _nodes_table(report),
@@ -196,7 +204,10 @@ def _nodes_table(report: TopReport) -> Table | None:
 
 
 class _Lists:
-    """The report's lists as tables; None for one that is empty or hidden."""
+    """Renders each list in the report as a table.
+
+    A method returns None if its list is empty, or if the user lacks the permission to see it.
+    """
 
     def __init__(self, report: TopReport, rows_max: int) -> None:
         self._report = report
@@ -272,13 +283,17 @@ class _Lists:
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Table | None:
-    """A table with one line for each row. A title with ``<`` is that of text, which may be cut."""
+    """Return a table with one line for each row, or None if there are no rows.
+
+    A title that begins with ``<`` marks a text column, which is left-aligned and may be truncated.
+    """
     if not rows:
         return None
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold underline")
     for title in titles:
         is_text = title.startswith("<")
-        # rich narrows only the columns that may wrap. Their cells then refuse to.
+        # rich shrinks only columns that allow wrapping. So text columns allow it, but their cells
+        # are set to ``no_wrap`` below, which truncates the text instead.
         table.add_column(
             Text(title.removeprefix("<"), no_wrap=True),
             justify="left" if is_text else "right",
