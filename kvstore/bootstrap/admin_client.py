@@ -1,6 +1,7 @@
-"""Admin requests from one node to another, which is known by its client address.
+"""Sends admin requests, such as STATUS and MEMBER JOIN, from one node to another.
 
-Used by ``kvstore/bootstrap/joining.py`` before a node has a cluster, and by the watchdog afterwards.
+The other node is named by its client address. ``kvstore/bootstrap/joining.py`` uses this before a
+node has a cluster, and the watchdog uses it afterwards.
 """
 
 from __future__ import annotations
@@ -42,21 +43,27 @@ class AdminClient:
     auth: PeerAuth
 
     def request(self, address: Address, line: str) -> dict[str, object] | None:
-        """Send a plain-text command to the node with this client address. None if no node is there."""
+        """Send a plain-text command to the node with this client address, and return its reply.
+
+        The node's client port is first asked for its peer port. Returns None if no node answers.
+        """
         found = request_as_client(address, "STATUS")
         return None if isinstance(found, Silence) else self.request_at(address, found, line)
 
     def request_member(self, member: Member, line: str) -> dict[str, object] | None:
-        """Like ``request``, to a member. Its peer port is known, so --max-clients does not matter."""
+        """Like ``request``, but go straight to a member's peer port, which is already known.
+
+        So this works even if the member's client port has reached --max-clients.
+        """
         address = Address(member.host, member.port)
         return self.request_at(address, {"peer_port": member.peer_port}, line)
 
     def request_at(
         self, address: Address, found: dict[str, object], line: str
     ) -> dict[str, object] | None:
-        """Like ``request``, to a node whose client port has answered STATUS with ``found``."""
+        """Like ``request``, but ``found`` is the client port's earlier reply to STATUS."""
         refusal: dict[str, object] | None = None
-        # It reports the port even if it serves only clients with a password.
+        # A node reports its peer port even when it refuses STATUS for lack of a password.
         if isinstance(port := found.get("peer_port"), int):
             try:
                 to = Address(address.host, port)
@@ -88,8 +95,9 @@ class AdminClient:
             else:
                 return answer if isinstance(answer, dict) else None
         if self.auth.is_required():
-            return refusal  # an unauthenticated reply counts for nothing
-        # While an older cluster is upgraded, its nodes may have different secrets, or none.
+            return refusal  # Don't fall back to the client port, which is not authenticated.
+        # Fall back to the client port. While a cluster is upgraded from an old version, its nodes
+        # may have different secrets, or none.
         answer = found if line == "STATUS" else request_as_client(address, line)
         if isinstance(answer, Silence) or answer.get("code") == AccessError.code:
             return refusal
@@ -98,13 +106,16 @@ class AdminClient:
     def request_join(
         self, address: Address, me: Member, *, redirects: int = 3
     ) -> dict[str, object] | None:
-        """The answer to MEMBER JOIN, from the primary if this node names one; None if no node is there."""
+        """Send MEMBER JOIN, follow redirects to the primary, and return the reply.
+
+        Returns None if no node answers at the address.
+        """
         role = " WITNESS" if me.witness else " LEARNER" if me.stays_learner else ""
         who = f"{me.node_id} {me.member_id} {me.host} {me.port} {me.peer_port} {self.boot_id}"
         answer = self.request(address, f"MEMBER JOIN {who}{role}")
         if answer is None:
             return None
-        # Older versions answer with their usage text.
+        # A version that does not support witnesses rejects the extra argument with its usage text.
         if me.witness and error_kind(answer.get("message")) is ErrorKind.MEMBER_USAGE:
             return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
@@ -115,7 +126,10 @@ class AdminClient:
 
 
 def request_as_client(address: Address, line: str) -> dict[str, object] | Silence:
-    """Send a plain-text command to a client port, without a login. Anybody may answer there."""
+    """Send a plain-text command to a client port without logging in, and return the reply.
+
+    The reply is not authenticated, so it may come from any program.
+    """
     is_connected = False
     try:
         with socket.create_connection(address, timeout=JOIN_TIMEOUT_S) as sock:

@@ -1,19 +1,28 @@
-"""Decides whether a node without a cluster founds one, restores one, joins, waits or refuses.
+"""Decides what a node without a cluster does: found one, restore one, join, wait or exit.
 
+To *found* a cluster is to create an empty one, and to *restore* one is to create it from a backup.
 ``Bootstrap`` is a pure state machine: ``next_action`` says what to do, and ``on_answer`` takes the
-result. A *round* asks every known address once, and ends with a decision.
+result. In each *round* it asks every known address once, and then decides.
 
 Rule 1: a node creates a cluster only if no node that it knows of belongs to one, if it ranks first
-among those that may create one, and if all of them have heard from it. A node's rank is fixed when
-it starts. So of two nodes that have heard of each other, one waits for the other.
-Rule 2: silence is not absence. The others may only be down, and an unmounted disk looks like a first
-start. With --primary a restore goes on without nodes that it has never heard of, but never without
-one that may have created a cluster since it last answered.
-Rule 3: nodes are told apart by their ids, so several addresses may lead to one node, or to this one.
-Rule 4: a node with --restore-from ends in a cluster that was restored from its backup, or in none.
-The id of such a cluster shows that (``restored_cluster_id``).
-Rule 5: no empty cluster is founded while a node wants a restore, or while a stopped node's data lies
-beside a node's directory (``kvstore/bootstrap/unused_data_dirs.py``).
+among the nodes that may create one (see ``_rank``), and if all nodes that answer have heard from
+it. A node's rank is fixed when it starts. So if two nodes have heard of each other, one waits for
+the other.
+
+Rule 2: a node does not create a cluster while a node that it knows of is silent. The silent node
+may be down with the cluster's data, and this node may look new only because its disk is not
+mounted. The exception is a restore with --primary, which goes ahead without unreachable nodes that
+it has never heard of. It still waits for a node that may have created a cluster since it last
+answered.
+
+Rule 3: nodes are identified by their ids, not by their addresses. Several addresses may lead to the
+same node, or to this node itself.
+
+Rule 4: a node with --restore-from only ever enters a cluster that was restored from its backup. It
+recognizes such a cluster by the cluster id (see ``restored_cluster_id``).
+
+Rule 5: no empty cluster is founded while any node has --restore-from, or finds a stopped node's
+data beside its own directory (``kvstore/bootstrap/unused_data_dirs.py``).
 
 ``kvstore/bootstrap/joining.py`` carries out the actions. ADR 54 has the reasons.
 """
@@ -38,38 +47,48 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.text.manual_links import cluster_command
 
-RESTORE_WAIT_S: Final = 45.0  # in Kubernetes, a new name may be unknown for 30 s
-# If a file that nodes share is replaced, they notice that one after the other.
+# How long a node with a backup waits for the first node in --join before it restores without it. In
+# Kubernetes, the DNS name of a new pod may take 30 s to resolve.
+RESTORE_WAIT_S: Final = 45.0
+# A node exits if another node's backup differs from its own for this long. A brief difference is
+# tolerated, because nodes that share one backup file notice its replacement at different times.
 BACKUPS_DIFFER_S: Final = 5.0
 CALLERS_MAX: Final = 64
-_NONCE_DIGITS: Final = 8  # half of a cluster id
+_NONCE_DIGITS: Final = 8  # the random half of a restored cluster's id
 
 
 def restored_cluster_id(random_id: str, backup: str) -> str:
-    """The id of a cluster that is restored from the backup with this digest.
+    """Return the id for a cluster that is restored from the backup with this digest.
 
-    Its first half is that of ``random_id``, and its second half a hash of the first and the digest.
+    The first half is taken from ``random_id``. The second half is a hash of the first half and the
+    digest. So a node that has the backup can check whether a cluster was restored from it.
     """
     nonce = random_id[:_NONCE_DIGITS]
     return nonce + hashlib.sha256(f"{nonce} {backup}".encode()).hexdigest()[:_NONCE_DIGITS]
 
 
 class Disk(Enum):
-    """What the data directory of a node without a cluster id holds."""
+    """The state of a data directory that has no cluster id yet."""
 
     EMPTY = auto()
-    HALF_FOUNDED = auto()  # the first entries of a cluster that no other node knows of
+    # Creating an empty cluster was interrupted after its first log entries were written. No other
+    # node knows of that cluster.
+    HALF_FOUNDED = auto()
     HALF_RESTORED = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class LocalFiles:
-    """What this node finds in its files. It looks again before each round."""
+    """What this node finds in its files. They are read again before each round of requests."""
 
     disk: Disk = Disk.EMPTY
-    backup: str = ""  # the digest of --restore-from; if "" at the start, it stays so (rule 1)
-    backup_error: str = ""  # why that file can't be read
-    unused_data_error: str = ""  # why it takes no part in founding an empty cluster
+    # The digest of the --restore-from file, or "" if there is no readable one. It never changes
+    # between "" and a digest, because that would change which node gets to create the cluster.
+    backup: str = ""
+    backup_error: str = ""  # why the --restore-from file can't be read
+    # Set if a stopped node's data lies near this node's directory. This node then exits with this
+    # message rather than help to create an empty cluster.
+    unused_data_error: str = ""
 
 
 # ---- Actions -------------------------------------------------------------------------------------
@@ -77,14 +96,14 @@ class LocalFiles:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Find out who is at this address, without joining a cluster there."""
+    """Action: find out which node is at this address, without joining its cluster."""
 
     address: Address
 
 
 @dataclass(frozen=True, slots=True)
 class RequestJoin:
-    """Ask this member's cluster to admit this node."""
+    """Action: ask this member's cluster to admit this node."""
 
     address: Address
     member: ClusterMember
@@ -92,37 +111,41 @@ class RequestJoin:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Take the id of the cluster that has admitted this node."""
+    """Decision: a cluster has admitted this node, so adopt its cluster id."""
 
     address: Address
     cluster_id: str
-    is_earlier_restore: bool = False  # of this node's backup: it did not see that restore happen
+    # Whether this node has --restore-from, but never met an unjoined node with a backup. The
+    # cluster was then restored earlier, and may have later writes than the backup.
+    is_earlier_restore: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Create an empty cluster."""
+    """Decision: create an empty cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """Create a cluster from the backup with this digest."""
+    """Decision: create a cluster from the backup with this digest."""
 
     backup: str
-    without: tuple[Address, ...] = ()  # the nodes in --join that have never answered
+    without: tuple[Address, ...] = ()  # the silent nodes in --join, which are not waited for
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Pause, and begin another round."""
+    """Decision: pause, and then ask all addresses again."""
 
     reason: str
-    old_member: Address | None = None  # whose cluster is in the way of this node's restore
+    # The address of a node that blocks this node's restore, because it belongs to a cluster that is
+    # not known to come from the backup.
+    old_member: Address | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Exit, because only an operator can help."""
+    """Decision: exit with an error, because only an operator can resolve the situation."""
 
     reason: str
     is_wrong_setting: bool = False
@@ -136,7 +159,10 @@ Action = Ask | RequestJoin | Decision
 
 
 class Bootstrap:
-    """What one process knows of the other nodes, and what it does next. Not thread-safe."""
+    """Collects the other nodes' answers, and decides how this node enters a cluster.
+
+    Not thread-safe.
+    """
 
     def __init__(
         self,
@@ -146,7 +172,7 @@ class Bootstrap:
         files: LocalFiles,
         neighbors: Sequence[Address] = (),
     ) -> None:
-        """``neighbors`` are further addresses at which a cluster may run."""
+        """``neighbors`` are addresses to ask for an existing cluster, besides those in --join."""
         self._settings = settings
         self._here = Address(settings.advertise_host, settings.advertise_port)
         self._named = (*settings.join, *neighbors)
@@ -161,26 +187,28 @@ class Bootstrap:
             backup=files.backup,
             restores_alone=restores and settings.primary,
         )
-        self._elapsed_s = 0.0  # from the start of the first round to that of this one
-        self._differs_since_s: float | None = None  # another node's backup, in every round
-        self._answers: dict[Address, Answer] = {}  # of this round
-        # The following outlast a round. Their keys are member ids.
-        self._callers: dict[str, Address] = {}  # that have asked this node; with their own address
-        # The nodes that have a cluster or may create one, and where they have answered. An
-        # unidentified node's key is its address.
+        self._elapsed_s = 0.0  # the time from the start of the first round to this round
+        # The value of ``_elapsed_s`` since which some node's backup has conflicted with ours in
+        # every round; None if there is no conflict.
+        self._differs_since_s: float | None = None
+        self._answers: dict[Address, Answer] = {}  # the answers in the current round
+        # The next three dicts are kept from round to round, and are keyed by member id.
+        self._callers: dict[str, Address] = {}  # the advertised addresses of nodes that asked us
+        # The *rivals* are the nodes that have a cluster or may create one. Each maps to the address
+        # at which it answered. A node that could not prove its id is keyed by that address.
         self._rivals: dict[str, Address] = {}
-        self._heard: dict[str, UnjoinedNode] = {}  # how rivals have last described themselves
+        self._heard: dict[str, UnjoinedNode] = {}  # each unjoined rival's latest self-description
 
     # ---- Input ----
 
     def begin_round(self, elapsed_s: float, files: LocalFiles) -> None:
-        """Forget the answers of the last round, after a ``Wait``."""
+        """Begin a new round of requests after a ``Wait``, and forget the last round's answers."""
         assert bool(files.backup) == bool(self._me.backup)
         self._elapsed_s, self._files, self._answers = elapsed_s, files, {}
         self._me = replace(self._me, backup=files.backup)
 
     def on_answer(self, address: Address, answer: Answer) -> None:
-        """Take the result of an ``Ask`` or a ``RequestJoin``."""
+        """Record the result of an ``Ask`` or a ``RequestJoin``."""
         self._answers[address] = answer
         if answer is Silence.REFUSED:
             for gone in _ids_at(address, self._callers) - self._rivals.keys():
@@ -197,7 +225,9 @@ class Bootstrap:
         fits = member_id in self._callers or len(self._callers) < CALLERS_MAX
         if fits and address != self._here:
             self._callers[member_id] = address
-        # Rule 5. Versions before 0.9.0 do not know it, but wait until they are heard.
+        # A node creates a cluster only once all others list it in ``heard``. So we can veto an
+        # empty cluster by listing only the nodes that restore. This also stops versions before
+        # 0.9.0, which don't check by themselves whether another node wants a restore.
         allows_empty = not (self._me.restores or self._files.unused_data_error)
         heard = (node.boot_id for node in self._heard.values() if node.restores or allows_empty)
         return replace(self._me, known=tuple(self._callers.values()), heard=tuple(heard))
@@ -211,11 +241,16 @@ class Bootstrap:
             self._heard[node.member_id] = node
 
     def _forget_predecessors(self, address: Address, member_id: str) -> None:
-        """Forget the other nodes that were at this address: they have lost their data directories."""
+        """Forget the nodes that were at this address before ``member_id`` answered there.
+
+        A new member id at an address means that the previous node has lost its data directory.
+        """
         for former in _ids_at(address, self._callers) - {member_id}:
             del self._callers[former]
         for former in _ids_at(address, self._rivals) - {member_id}:
-            if former in self._callers:  # it has another address, so this one is shared
+            if former in self._callers:
+                # That node advertises a different address, so this address leads to several nodes.
+                # Look for the node at its own address from now on.
                 self._rivals[former] = self._callers[former]
             else:
                 self._forget_rival(former)
@@ -230,7 +265,7 @@ class Bootstrap:
     # ---- The next action ----
 
     def next_action(self) -> Action:
-        """What to do now. Only ``Ask``, ``RequestJoin`` and ``Wait`` are followed by another action."""
+        """Return the next action. All but ``Ask``, ``RequestJoin`` and ``Wait`` are final."""
         action = self._finish_interrupted() or self._join() or self._ask() or self._decide()
         if isinstance(action, Found | Restore):
             self._me = replace(self._me, is_creating=True)
@@ -265,13 +300,18 @@ class Bootstrap:
         return None
 
     def _has_wanted_data(self, member: ClusterMember) -> bool:
-        """Whether this node may join the member's cluster: rule 4."""
+        """Return whether this node may join the member's cluster.
+
+        A node with --restore-from may join only a cluster that was restored from its backup. If it
+        can't read the file, the backups that other nodes have reported count instead.
+        """
         me = self._me
         if not me.restores:
             return True
         heard = self._backups()
-        # The first node of a restore with --primary expects no cluster. One that exists is from an
-        # earlier restore of this backup, and has other data by now.
+        # With --primary, this node expects to do the restore itself, unless another node has the
+        # same backup or comes before it in --join. So an existing cluster can only be from an
+        # earlier restore, and its data may have changed since.
         if me.restores_alone and me.backup not in heard and not self._follows_in_join():
             return False
         return any(
@@ -280,11 +320,11 @@ class Bootstrap:
         )
 
     def _backups(self) -> set[str]:
-        """The digests of the backups that other nodes had while they were unjoined."""
+        """Return the digests of the backups that other nodes reported while they were unjoined."""
         return {node.backup for node in self._heard.values() if node.backup}
 
     def _follows_in_join(self) -> bool:
-        """Whether --join names this node, but another one first."""
+        """Return whether --join lists this node, but not in first place."""
         is_me = [self._is_me(self._answers.get(address)) for address in self._settings.join]
         by_id = self._settings.join_is_given and any(is_me) and not is_me[0]
         return self._settings.follows_in_join or by_id
@@ -294,9 +334,10 @@ class Bootstrap:
         return next((Ask(each) for each in addresses if each not in self._answers), None)
 
     def _heard_of(self) -> list[Address]:
-        """The addresses of the nodes that this one has met, or that its answers name.
+        """Return the addresses of the nodes that this node has met, or that other nodes have named.
 
-        Those of nodes that have answered at another address in this round are left out.
+        The address that a node advertises is left out if the node has already answered in this
+        round, possibly at another address.
         """
         answers = self._answers.values()
         answered = {a.member_id for a in answers if isinstance(a, UnjoinedNode | ClusterMember)}
@@ -309,7 +350,7 @@ class Bootstrap:
         return {at: each for at, each in self._answers.items() if isinstance(each, ClusterMember)}
 
     def _others(self) -> list[UnjoinedNode]:
-        """The other unjoined nodes that have answered in this round, each once."""
+        """Return the other unjoined nodes that have answered in this round, without duplicates."""
         nodes = (each for each in self._answers.values() if isinstance(each, UnjoinedNode))
         return [*{node.boot_id: node for node in nodes if not self._is_me(node)}.values()]
 
@@ -358,7 +399,7 @@ class Bootstrap:
                 "data away",
                 address,
             )
-        # The operator may be going from machine to machine.
+        # Wait instead of exiting, because the operator may be wiping the old nodes one at a time.
         return Wait(
             f"waiting for {address}, which belongs to a cluster that is not known to come from "
             f"{self._settings.restore_from}. Nothing is restored while that node has a cluster's data: "
@@ -378,7 +419,7 @@ class Bootstrap:
         return Refuse(reason) if is_lasting else Wait(reason)
 
     def _backup_conflict(self, node: UnjoinedNode) -> str:
-        """Why this node can't take part in one restore with another; "" if it can."""
+        """Return why this node's backup conflicts with that of ``node``, or "" if it does not."""
         if self._me.restores and node.restores and node.backup is None:
             return (
                 f"{node.node_id} restores too, but its version does not say which backup. Upgrade "
@@ -394,7 +435,11 @@ class Bootstrap:
         return ""
 
     def _if_data_is_unused(self) -> Refuse | None:
-        """Rule 5. The node exits only once nothing else is in the way: the cluster may be down."""
+        """Refuse to start if an empty cluster would be created beside a stopped node's data.
+
+        While some node is still silent, don't refuse yet. That node may have a cluster for this one
+        to join.
+        """
         nodes = (self._me, *self._others())
         would_be_empty = any(n.may_found for n in nodes) and not any(n.restores for n in nodes)
         if self._files.unused_data_error and would_be_empty and not self._missing():
@@ -419,7 +464,7 @@ class Bootstrap:
         return [address for address in join if isinstance(self._answers[address], Silence)]
 
     def _missing(self) -> list[Address]:
-        """The silent addresses without which this node creates no cluster: rule 2."""
+        """Return the silent addresses that must answer before this node may create a cluster."""
         named = self._silent_in_join()
         if self._me.restores_alone:
             named = [address for address in named if self._answers[address] is Silence.HUNG]
@@ -482,8 +527,8 @@ class Bootstrap:
         if not self._me.backup:
             return Found()
         silent = self._silent_in_join()
-        # If all nodes have the same flags, the first in --join restores at once. So the others give
-        # it time to answer.
+        # If all nodes have --primary and the backup, the first node in --join restores without
+        # waiting for the others. So the others wait for it for a while, to avoid a second cluster.
         awaits_first = self._follows_in_join() and self._settings.join[0] in silent
         if awaits_first and self._elapsed_s <= RESTORE_WAIT_S:
             return Wait(
@@ -494,7 +539,11 @@ class Bootstrap:
 
 
 def _rank(node: UnjoinedNode) -> tuple[bool, bool, bool, str]:
-    """The sort key of the nodes that may create the cluster. The first one does."""
+    """Return the sort key that decides which node creates the cluster. The smallest key wins.
+
+    Nodes with --restore-from come first. Among them, a readable backup counts most, and then
+    --primary. The name breaks ties.
+    """
     lacks_backup = node.restores and node.backup == ""
     return not node.restores, lacks_backup, not node.restores_alone, node.node_id
 

@@ -1,7 +1,7 @@
-"""What a node without a cluster can find at another node's address.
+"""The answers that a node without a cluster can get when it asks another node's address.
 
-These values are the input of ``kvstore/bootstrap/bootstrap.py``. ``kvstore/bootstrap/joining.py`` makes them from
-replies.
+``kvstore/bootstrap/joining.py`` builds these values from the replies, and
+``kvstore/bootstrap/bootstrap.py`` bases its decisions on them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class Silence(Enum):
     """The ways in which an address gives no answer."""
 
     REFUSED = auto()  # no node listens there
-    UNREACHABLE = auto()  # the connection fails in another way, so a node may be there
+    UNREACHABLE = auto()  # Any other failure. A node may still exist at that address.
     HUNG = auto()  # a process accepts the connection, and says nothing
 
 
@@ -25,23 +25,28 @@ class Silence(Enum):
 class UnjoinedNode:
     """A node that belongs to no cluster, as it describes itself in its reply to MEMBER JOIN.
 
-    Older versions read these fields by name.
+    The field names are sent in that reply, and older versions read them, so don't rename them.
     """
 
     node_id: str
-    member_id: str  # of its data directory
-    boot_id: str  # of its process
-    may_found: bool  # it was started with --primary or --bootstrap-expect
-    known: tuple[Address, ...] = ()  # the addresses of the nodes that have asked it
-    heard: tuple[str, ...] = ()  # the boot ids of the nodes that it lets create the cluster
-    restores: bool = False  # it was started with --restore-from
-    backup: str | None = ""  # that file's digest; "" if it can't read it, None before 0.10.0
-    restores_alone: bool = False  # with --primary: it does not wait for nodes that may be gone
-    is_creating: bool = False  # it has decided to found or restore the cluster
+    member_id: str  # identifies the node's data directory
+    boot_id: str  # identifies the node's process, and changes at each start
+    may_found: bool  # whether it may create a cluster: it has --primary or --bootstrap-expect
+    known: tuple[Address, ...] = ()  # the addresses of the nodes that have sent it MEMBER JOIN
+    # The boot ids of the nodes that it has heard from, and would allow to create the cluster.
+    heard: tuple[str, ...] = ()
+    restores: bool = False  # whether it was started with --restore-from
+    # The digest of its --restore-from file, or "" if it has no readable one. None if the node is
+    # older than 0.10.0, and reports no digest.
+    backup: str | None = ""
+    # Whether it has both --restore-from and --primary. It then restores without waiting for nodes
+    # that it has never heard from.
+    restores_alone: bool = False
+    is_creating: bool = False  # whether it has already decided to create the cluster
 
     @classmethod
     def from_reply(cls, reply: Mapping[str, object], member_id: str) -> UnjoinedNode | None:
-        """Parse a reply to MEMBER JOIN. None unless the node is still waiting to join a cluster."""
+        """Parse a reply to MEMBER JOIN. Return None unless its sender is waiting to join too."""
         match reply.get("waiter"):
             case {
                 "node_id": str(node_id),
@@ -72,8 +77,8 @@ class Admission(Enum):
 
     NOT_ASKED = auto()
     GRANTED = auto()
-    DEFERRED = auto()  # it has no primary now, for example
-    DENIED = auto()  # asking again can't help
+    DEFERRED = auto()  # Ask again later. For example, the cluster has no primary now.
+    DENIED = auto()  # The refusal is final.
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +93,7 @@ class ClusterMember:
 
 @dataclass(frozen=True, slots=True)
 class UnidentifiedNode:
-    """A node that answers, but not with proof of who it is: it may have another secret."""
+    """A node that answers but can't prove who it is, for example because its secret differs."""
 
     message: str
     may_have_cluster: bool = False

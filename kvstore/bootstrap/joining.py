@@ -1,9 +1,10 @@
-"""The first start of a node: it joins, founds or restores a cluster.
+"""The first start of a node, in which it joins a cluster, creates one, or restores a backup.
 
-``kvstore/bootstrap/bootstrap.py`` decides which. This module does the I/O for it: it reads the node's files,
-asks the other nodes, and writes the first entries of a new cluster.
+``kvstore/bootstrap/bootstrap.py`` makes the decision, and this module does the I/O for it. It reads
+the node's files, asks the other nodes, and writes the first log entries of a new cluster.
 
-Runs on thread ``main``, for ``kv_store_server.py``. Meanwhile ``kvstore/bootstrap/unjoined_listener.py`` answers.
+It runs on thread ``main``, for ``kv_store_server.py``. Meanwhile
+``kvstore/bootstrap/unjoined_listener.py`` answers clients and other nodes.
 """
 
 from __future__ import annotations
@@ -67,9 +68,12 @@ from raft.storage.wal_format import IDENTITY_NAME, decode_identity, is_witness_i
 
 log = logging.getLogger(__name__)
 
-RESTORING: Final = "this node restores a backup"  # nodes of 0.9.0 recognize these words
+# The status of a restoring node. Don't change it: nodes of version 0.9.0 match this text.
+RESTORING: Final = "this node restores a backup"
 _BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
-REVISION_JITTER_US: Final = 10**12  # eleven days
+# The largest random offset for a restored cluster's first revision. Revisions start at the Unix
+# time in microseconds, so this equals about eleven days.
+REVISION_JITTER_US: Final = 10**12
 
 
 class JoinError(Exception):
@@ -82,11 +86,13 @@ class JoinError(Exception):
 def load_or_create_identity(
     disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = False
 ) -> Identity:
-    """Load the data directory's identity. An empty directory becomes a new member.
+    """Load the data directory's identity, or create one with a new member id if it has none.
 
-    A name can be given again to a node that has lost its disk. So votes and log entries belong to a
-    member id, which is drawn once for each directory. Raises JoinError if the directory has another
-    name, unless that ``may_be_renamed``.
+    A node that has lost its disk may come back under the same name. So votes and log entries belong
+    to the member id, which is chosen at random once for each directory.
+
+    If the directory belongs to a node of another name, ``may_be_renamed`` gives it the new name.
+    Otherwise this raises JoinError.
     """
     if disk.identity is None:
         disk.save_identity(Identity("", new_id(), node_id))
@@ -100,7 +106,10 @@ def load_or_create_identity(
 
 
 def read_identity(settings: Settings) -> Identity:
-    """``load_or_create_identity`` without a lock or a change. Raises JoinError, DataDirError or OSError."""
+    """Like ``load_or_create_identity``, but without locking or changing the data directory.
+
+    Raises JoinError, DataDirError or OSError.
+    """
     path = settings.data_dir / IDENTITY_NAME
     if settings.in_memory or not path.exists():
         return Identity("", new_id(), settings.node_id)
@@ -122,7 +131,7 @@ def _check_name(identity: Identity, node_id: str) -> None:
 
 
 def wrong_role_error(settings: Settings) -> JoinError:
-    """The error if --witness does not fit the data directory."""
+    """Return the error for a witness started on a data node's directory, or the other way round."""
     its, flag = ("a node with data", "without") if settings.witness else ("a witness", "with")
     return JoinError(
         f"{settings.data_dir} belongs to {its}: start it {flag} --witness. Nothing was changed. To give "
@@ -131,7 +140,11 @@ def wrong_role_error(settings: Settings) -> JoinError:
 
 
 def check_restore(settings: Settings, identity: Identity) -> None:
-    """Raises JoinError during the manager's restore, and ConfigError if --primary has no backup."""
+    """Check that no restore is in the way of this start, and that --restore-from can be used.
+
+    Raises JoinError if ``kv-cluster`` has an unfinished restore here, and this is not the restoring
+    node. Raises ConfigError if a node with --primary can't read its backup.
+    """
     data_dir = settings.data_dir
     if (identity.cluster_id or settings.restore_from is None) and is_being_restored(data_dir):
         home = data_dir.absolute().parent
@@ -148,20 +161,25 @@ def check_restore(settings: Settings, identity: Identity) -> None:
             data_dir,
             identity.cluster_id,
         )
-    elif settings.primary:  # with --bootstrap-expect, another node may have the file
+    elif settings.primary:
+        # Only --primary needs the file. With --bootstrap-expect, another node may have it.
         check_file("--restore-from", settings.restore_from)
 
 
 def check_address_unchanged(settings: Settings) -> None:
-    """Raises JoinError if the node would start empty because its name follows a new address."""
+    """Raise JoinError if the node would start empty only because its address has changed.
+
+    The default name, and with it the default data directory, can be derived from the address.
+    """
     if found := unused_data_dirs.data_of_former_address(settings):
         raise JoinError(unused_data_dirs.explain_empty_start_refusal(settings, found))
 
 
 def check_first_start(settings: Settings) -> None:
-    """What the files alone tell about ``enter_cluster``, without reading a backup's data.
+    """Predict from the local files whether ``enter_cluster`` would fail, for ``--check-config``.
 
-    Raises JoinError, ConfigError or StateDbError.
+    It asks no other node, and does not read the data in a backup. Raises JoinError, ConfigError or
+    StateDbError.
     """
     may_join = settings.join_is_given and settings.join
     if (path := settings.restore_from) is not None and not path.is_fifo():
@@ -209,13 +227,17 @@ def enter_cluster(
     load: Callable[[], StateHeader] | None = None,
     check_stop: Callable[[], None] = lambda: None,
 ) -> Identity:
-    """Restore, join or found a cluster. Returns the identity, now with the cluster's id.
+    """Join, create or restore a cluster, and return the node's identity with the cluster id.
 
-    The id is saved last, so no other node knows of a cluster whose creation was interrupted. The
-    ``users`` are among the first entries of an empty cluster, which are written all at once.
-    With ``load``, a new cluster begins with the state that it saves. ``check_stop`` is called
-    often during a restore, and may raise an exception to end it.
-    Raises JoinError, ConfigError, StateDbError, or what ``load`` raises.
+    The cluster id is saved last, so no other node learns of a cluster whose creation was
+    interrupted.
+
+    If this node creates a cluster without a backup, ``users`` become its first ACL users. They are
+    written atomically with the other first log entries. ``load``, if given, is called before that
+    to save the initial state, such as the data of a Redis. ``check_stop`` is called often during a
+    restore, and may raise an exception to abort it.
+
+    Raises JoinError, ConfigError, StateDbError, or whatever ``load`` raises.
     """
     me, settings = listener.me, listener.settings
     is_half_restored = disk.first_index > 1 or state.saved_index() > 0
@@ -259,9 +281,10 @@ def enter_cluster(
 def await_decision(
     listener: UnjoinedNodeListener, admin_client: AdminClient, disk: Disk, pause: Callable[[], None]
 ) -> Join | Found | Restore:
-    """Ask the other nodes, with a ``pause`` after each round, until this node can enter a cluster.
+    """Ask the other nodes repeatedly until this node can join, create or restore a cluster.
 
-    Raises JoinError or ConfigError if it never can.
+    ``pause`` is called between the rounds of requests. Raises JoinError or ConfigError if the node
+    can never enter a cluster.
     """
     me, settings, clock = listener.me, listener.settings, listener.clock
     files = _FileReader(settings, disk)
@@ -305,21 +328,28 @@ def await_decision(
 
 
 def _neighbors(settings: Settings) -> list[Address]:
-    """The nodes of the manager's cluster around this data directory, which a restore asks too."""
+    """Return further addresses at which a restoring node looks for an existing cluster.
+
+    They are the nodes in the ``cluster.json`` beside its data directory, unless --join is given.
+    """
     if settings.restore_from is None or settings.join_is_given:
         return []
     return [Address(settings.advertise_host, port) for port in recorded_ports(settings.data_dir)]
 
 
 def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
-    """Find out who is at an address. An unjoined node thereby learns of this one."""
+    """Find out which node is at an address, and whether it belongs to a cluster.
+
+    A node without a cluster is also sent MEMBER JOIN, from which it learns of this node.
+    """
     public = request_as_client(address, "STATUS")
     if isinstance(public, Silence):
         return public
-    # A node that waits for a cluster has no id to tell, and asks nobody for a password.
+    # A node that is still waiting for a cluster reports no cluster id and requires no password. So
+    # either one suggests that the node has a cluster.
     may_have_cluster = bool(public.get("cluster_id")) or public.get("code") == AccessError.code
     if public.get("status") not in ("OK", "ERROR"):
-        return Silence.UNREACHABLE  # some other program
+        return Silence.UNREACHABLE  # The answer is from a program that is not a node.
     reply = admin_client.request_at(address, public, "STATUS") or {}
     if isinstance(member_id := reply.get("member_id"), str):
         if cluster_id := reply.get("cluster_id"):
@@ -327,7 +357,8 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
         reply = admin_client.request_join(address, me, redirects=0) or {}
         if node := UnjoinedNode.from_reply(reply, member_id):
             return node
-        if reply.get("status") == "OK":  # it has founded a cluster between the two requests
+        if reply.get("status") == "OK":
+            # The node has entered a cluster between our STATUS and our MEMBER JOIN.
             return _with_admission(ClusterMember(member_id, ""), reply)
     if not reply and "peer_port" in public:
         reply = {"message": "nothing on its peer port: let that port through the firewall"}
@@ -335,7 +366,7 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
 
 
 def _with_admission(member: ClusterMember, reply: Mapping[str, object] | None) -> ClusterMember:
-    """The member, with its cluster's reply to MEMBER JOIN."""
+    """Return ``member`` with ``admission`` set according to its reply to MEMBER JOIN."""
     if reply is None:
         return replace(member, admission=Admission.DEFERRED, message="nothing, when asked to join")
     if reply.get("status") == "OK":
@@ -355,10 +386,14 @@ class _FileReader:
         self._settings = settings
         self._disk = disk
         self._backup = self._backup_error = ""
-        self._hashed: tuple[int, ...] = ()  # the inode, size and time of the file that was hashed
+        # the inode, size and mtime of the backup when last hashed
+        self._hashed: tuple[int, ...] = ()
 
     def read(self) -> LocalFiles:
-        """Raises ConfigError or OSError if the backup could be read at first, and can't be now."""
+        """Return the current state of the files.
+
+        Raises ConfigError or OSError if the backup was readable at first, but no longer is.
+        """
         if (path := self._settings.restore_from) is not None and not self._backup_error:
             try:
                 self._hash(path)
@@ -372,7 +407,9 @@ class _FileReader:
         return LocalFiles(self._disk, self._backup, self._backup_error, refusal or "")
 
     def _hash(self, path: Path) -> None:
-        if path.is_fifo():  # it can be read only once, so it is like no other node's backup
+        if path.is_fifo():
+            # A pipe can be read only once, so it can't be hashed. Give it a random digest, which
+            # matches no other node's backup.
             self._backup = self._backup or new_id()
             return
         check_file("--restore-from", path)
@@ -395,7 +432,8 @@ def _restore(
     assert path is not None
     try:
         header = restore_backup(path, state, progress)
-    except StateDbError as error:  # which names the copy in the data directory
+    except StateDbError as error:
+        # The error names our copy of the backup in the data directory. Name the user's file.
         raise StateDbError(path, error.reason, _BAD_BACKUP_ADVICE) from error
     reset_log_after(disk, header.applied_index, header.applied_term)
     log.info("restored path=%s keys=%d", path, header.keys)
@@ -406,9 +444,10 @@ def _restore(
 
 
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
-    """The entries that bootstrap a new cluster with these users.
+    """Return the first log entries of a new cluster that has these ACL users.
 
-    The users precede PEER_AUTH_REQUIRED, so a state that has that key has them too.
+    The users come before the entry that sets the system key PEER_AUTH_REQUIRED. So a node that sees
+    that key knows that it has applied the first users too.
     """
     now_ns = time.time_ns()
     level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
@@ -419,11 +458,13 @@ def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
 
 
 def _restored_revision_base_ns(revision: int) -> int:
-    """The time at which a restored cluster's revisions start: now, unless the backup is later.
+    """Return the Unix time from which a restored cluster's revision counter starts.
 
-    In that case the old cluster may have continued from the backup's revision, and so may another
-    restore of it. If revisions overlapped, their watchers would miss changes here. A random offset
-    keeps them apart.
+    A cluster's revisions start at the Unix time in microseconds, so normally this returns the
+    current time. If the clock is behind the backup's ``revision``, they have to start above that
+    revision instead. But the old cluster, or another restore of the same backup, may have used the
+    revisions that directly follow it. A watcher that resumes from one of those would miss changes
+    here, so a large random offset is added.
     """
     now_ns = time.time_ns()
     if now_ns // 1000 > revision:

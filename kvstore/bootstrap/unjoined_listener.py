@@ -1,8 +1,10 @@
-"""Answers clients and other nodes while a node belongs to no cluster, or does not know its users.
+"""Answers requests while a node is waiting to join a cluster, or for its ACL users to arrive.
 
-A waiting node reports its status in both protocols on its client port, and describes itself to other
-waiting nodes on its peer port (``raft/transport/listener.py``). Thread ``main`` joins; meanwhile
-``unjoined-listener`` answers.
+On the client port it answers STATUS and CLUSTER, in RESP or plain text, and refuses all other
+commands. On the peer port (``raft/transport/listener.py``) it also describes this node to other
+nodes that are waiting to join.
+
+Thread ``main`` does the joining, while thread ``unjoined-listener`` serves the client port.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-# Limits for connections to a waiting node. A further connection evicts the oldest.
+# Limits for the connections to a node that has not joined yet. When CONNECTIONS_MAX is exceeded,
+# the oldest connection is closed.
 CONNECTIONS_MAX: Final = 64
 UNJOINED_REQUEST_BYTES_MAX: Final = 4096
 RECEIVE_BYTES: Final = 4096
@@ -41,7 +44,7 @@ POLL_INTERVAL_S: Final = 0.05
 
 
 class _LoadingError(NoPrimaryError):
-    """What Redis answers while it loads its data. Its clients try again."""
+    """The LOADING error, which Redis also sends while it loads data. Redis clients retry on it."""
 
     resp_code = LOADING
 
@@ -54,12 +57,16 @@ class UnjoinedNodeListener:
         self.me = me
         self.settings = settings
         self.waits_for = "this node is looking for a cluster"
-        self.is_loading = False  # whether it waits for Redis' data to be loaded
-        # It returns the long step that this node is in, if any. Any thread may call it.
+        self.is_loading = False  # whether this start loads the data files of a Redis
+        # Returns the progress of any slow work, such as loading a backup. Any thread may call it.
         self.progress: Callable[[], StepProgress | None] = lambda: None
-        self.has_log = False  # whether it is a member with entries that it has yet to apply
-        self.old_member: Address | None = None  # whose cluster is in the way of a restore
-        # Gets the member id and the address of a node that asks to join, on a peer's thread.
+        # Whether the node is already a member with log entries, and only waits for its ACL users.
+        self.has_log = False
+        # The address of a node that blocks this node's restore, because it belongs to another
+        # cluster.
+        self.old_member: Address | None = None
+        # Called with the member id and address of a node that sends MEMBER JOIN, and returns this
+        # node's description. It runs on the thread of that peer's connection.
         self.on_join_request: Callable[[str, Address], UnjoinedNode] | None = None
         self._began_s = clock.now_s()
         self._closing = False
@@ -69,7 +76,7 @@ class UnjoinedNodeListener:
     # ---- Thread main ----
 
     def open(self, *listening: socket.socket) -> None:
-        """Begin to answer on these sockets, which are bound."""
+        """Start answering on these sockets, which must already be bound."""
         for sock in listening:
             sock.listen(LISTEN_BACKLOG)
         self._thread = threading.Thread(
@@ -78,13 +85,17 @@ class UnjoinedNodeListener:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop answering. New connections wait for the thread that accepts clients."""
+        """Stop answering. The sockets stay open, and queue connections for the regular server."""
         self._closing = True
         if self._thread is not None:
             self._thread.join()
 
     def set_waiting_reason(self, what: str) -> None:
-        """Publish what this node waits for: in STATUS at once, in the log if it is repeated."""
+        """Set the text that says what this node is waiting for.
+
+        STATUS shows it at once. It is logged only when it is set twice in a row, so that brief
+        waits don't clutter the log.
+        """
         if what == self.waits_for != self._logged:
             self._logged = what
             log.info("%s", what)
@@ -93,7 +104,7 @@ class UnjoinedNodeListener:
     # ---- Thread unjoined-listener ----
 
     def _run(self, *listening: socket.socket) -> None:
-        connections: dict[socket.socket, RequestParser] = {}  # the oldest first
+        connections: dict[socket.socket, RequestParser] = {}  # in order of arrival, oldest first
         with selectors.DefaultSelector() as selector:
             for each in listening:
                 each.setblocking(False)
@@ -103,7 +114,8 @@ class UnjoinedNodeListener:
                     sock = key.fileobj
                     assert isinstance(sock, socket.socket)
                     if sock in listening:
-                        with suppress(OSError):  # it has gone again, or no file is left for it
+                        # The client may have disconnected, or we may be out of file descriptors.
+                        with suppress(OSError):
                             caller, _ = sock.accept()
                             caller.setblocking(False)
                             selector.register(caller, selectors.EVENT_READ)
@@ -118,7 +130,10 @@ class UnjoinedNodeListener:
             each.setblocking(True)
 
     def _serve(self, sock: socket.socket, parser: RequestParser) -> bool:
-        """Answer the received requests. False at EOF, on an error, or if the client does not read."""
+        """Answer the requests that have arrived, and return whether to keep the connection.
+
+        Returns False at EOF, on an error, or if the client does not read its replies.
+        """
         try:
             data = sock.recv(RECEIVE_BYTES)
             parser.feed(data)
@@ -146,7 +161,8 @@ class UnjoinedNodeListener:
                 is_loading=self.is_loading,
                 progress=self.progress(),
             )
-            # It shows no cluster id, or clients would take its empty list of members for the truth.
+            # Even a member reports no cluster id here, or clients would believe its empty list of
+            # members. So ``has_data`` is how tools tell it from an empty node.
             fields["has_data"] = self.has_log or self.is_loading
             if self.old_member is not None:
                 fields["restore_waits_for"] = str(self.old_member)
@@ -169,7 +185,7 @@ class UnjoinedNodeListener:
         return encode_line({"status": "ERROR", "code": error.code, "message": str(error), **more})
 
     def _describe_self(self, request: Sequence[bytes]) -> Mapping[str, object]:
-        """The fields that a reply to MEMBER JOIN has beside its error."""
+        """Return the extra fields that describe this node in its error reply to MEMBER JOIN."""
         try:
             member_id = request[3].decode()
             address = Address(parse_host(request[4].decode()), parse_port(request[5].decode()))

@@ -1,13 +1,12 @@
 """Finds existing data directories, so that a renamed node does not start empty by mistake.
 
 A node's default data directory is named after the node, and with ``--bootstrap-expect`` the node is
-named after its address. After either has changed, the node sees an empty directory, as at its first
-start. Its data then lies beside that directory, and no process uses it.
+named after its address. So if its name or address changes, the node sees an empty directory, as at
+its first start. Its data then lies in a sibling directory that no process uses. Adding or dropping
+``--data-dir data`` has the same effect, with the data one level below or above.
 
-Adding or dropping ``--data-dir data`` has the same effect, with the data one level below or above.
-
-An explicit ``--data-dir`` is checked only for data inside it: that is how to create a second
-cluster on purpose.
+With an explicit ``--data-dir``, only data inside that directory blocks the start. So an explicit
+directory is the way to create a second cluster on purpose.
 
 Used by ``kvstore/bootstrap/joining.py`` on thread ``main``, and by the manager.
 """
@@ -42,7 +41,7 @@ class UnusedDataDir(NamedTuple):
 
 
 def unused_data_in(parent: Path) -> list[UnusedDataDir]:
-    """Those of ``parent`` and its subdirectories that hold a cluster's data and are not locked."""
+    """Return the data directories of stopped members, among ``parent`` and its subdirectories."""
     found = (
         UnusedDataDir(directory, node_id)
         for directory in (
@@ -55,7 +54,10 @@ def unused_data_in(parent: Path) -> list[UnusedDataDir]:
 
 
 def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
-    """Unused data near this node's directory, if that belongs to no cluster yet."""
+    """Return the data directories of stopped members near this node's own directory.
+
+    Returns none if this node already belongs to a cluster, restores a backup, or runs in memory.
+    """
     if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
         return []
     return unused_data_in(
@@ -64,7 +66,11 @@ def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
 
 
 def data_dir_naming_warning(settings: Settings) -> str:
-    """A warning for a new cluster in a chosen directory that is named after its node; "" if none."""
+    """Return a warning if a new cluster may be the result of renaming a node, or else "".
+
+    This applies if an explicit --data-dir has the node's name, and a stopped node's data is in a
+    sibling directory.
+    """
     parent = settings.data_dir.parent
     is_named_after_node = (
         _is_data_dir_explicit(settings) and settings.data_dir.name == settings.node_id
@@ -83,7 +89,11 @@ def data_dir_naming_warning(settings: Settings) -> str:
 
 
 def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
-    """Unused data of a node named after its address, except that of its peers on this machine."""
+    """Return the unused data directories that this node may have had under an earlier address.
+
+    This applies only to a node that is named after its address. Directories of the other nodes in
+    --join that run on this machine are left out.
+    """
     if not settings.bootstrap_expect or settings.learner or "node-id" in settings.origins:
         return []
     found = unused_data_beside(settings)
@@ -94,12 +104,13 @@ def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
         for address in settings.join
         if is_local_address(address.host)
     }
-    # Data under its own name was moved aside, so that the node is rebuilt from its cluster.
+    # Also leave out data that has this node's current name. An operator has moved that aside on
+    # purpose, so that the node is rebuilt from its cluster.
     return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 
 def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
-    """Why the node does not start empty, and the flags that use each directory."""
+    """Return the error for refusing an empty start, with the flags that select each directory."""
     directories = ", ".join(str(each.directory) for each in found)
     flags = " or ".join(_flags(settings, each) for each in found)
     if _is_data_dir_explicit(settings):
@@ -115,7 +126,7 @@ def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDi
 
 
 def _rebuild_advice(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
-    """Advice for directories that may have been moved aside, such as NAME.broken; "" if there is none."""
+    """Return advice on rebuilding a node whose directory was renamed, as to NAME.broken, or ""."""
     names = dict.fromkeys(
         shlex.quote(each.node_id)
         for each in found
@@ -142,14 +153,18 @@ def _is_data_dir_explicit(settings: Settings) -> bool:
 
 
 def _member_name(directory: Path) -> str:
-    """The node whose data is in this directory; "" for a witness, or if it is in no cluster."""
+    """Return the name of the member whose data is in this directory.
+
+    Returns "" if the directory belongs to no cluster, or to a witness.
+    """
     path = directory / IDENTITY_NAME
     try:
         content = path.read_bytes()
         identity = decode_identity(path, content)
     except OSError:
         return ""
-    except DataDirError:  # damaged, or of a newer version: it may be data all the same
+    except DataDirError:
+        # The file is damaged or from a newer version, but the directory may still hold data.
         return directory.name
     return identity.node_id if identity.cluster_id and not is_witness_identity(content) else ""
 
