@@ -1,1 +1,1 @@
-"""Runs a node as a process of its machine."""
+"""Runs a node as an operating system process: startup checks, daemonizing, and logging."""

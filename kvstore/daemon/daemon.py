@@ -1,8 +1,8 @@
-"""What start scripts and service managers expect of a Redis: ``daemonize``, ``pidfile``, readiness.
+"""Redis-compatible ``daemonize``, ``pidfile`` and readiness signals, for scripts and systemd.
 
-Rule: as in Redis, a pid file that can't be written is only a warning.
+As in Redis, failing to write the pid file is only a warning.
 
-All of it runs on the thread ``main``.
+Everything here runs on thread ``main``.
 """
 
 from __future__ import annotations
@@ -20,17 +20,19 @@ from kvstore.system.sd_notify import notify
 
 log = logging.getLogger(__name__)
 
-READY: Final = "Ready to accept connections"  # test tools wait for Redis' words
+READY: Final = "Ready to accept connections"  # Test tools wait for this exact line of Redis.
 _STDOUT: Final = 1
 _STDERR: Final = 2
-_DONE: Final = b"\0"  # releases the parent. No line of the log has it
+# The daemon sends this byte down its log pipe to let the parent exit. No log line contains it.
+_DONE: Final = b"\0"
 
 
 def detach(settings: Settings) -> None:
-    """With ``daemonize``, continue in a child without a terminal. Call before any thread starts.
+    """If ``daemonize`` is set, fork and continue in a child that has no terminal.
 
-    Scripts rely on Redis being ready within milliseconds. So for a single node the parent stays,
-    and shows the log, until clients are served. If the start fails, it has the child's exit status.
+    Call this before any thread starts. Scripts assume that Redis is ready as soon as the command
+    returns. So for a single node, the parent stays and prints the child's log until the child
+    serves clients. If the start fails, the parent exits with the child's status.
     """
     if not settings.is_daemon:
         return
@@ -39,12 +41,14 @@ def detach(settings: Settings) -> None:
         os.close(writing)
         _relay_until_done(reading, child)
     os.setsid()
-    # A shell's $(...) waits for every holder of its pipe, so not even a grandchild may keep that.
+    # Let go of stdout now. A shell's $(...) waits until every process has closed that pipe, so
+    # neither this process nor its children may keep it open.
     _redirect_to_null(0, _STDOUT)
     os.dup2(writing, _STDERR)
     os.close(reading)
     os.close(writing)
-    if not settings.redis.is_single_node:  # it may wait for nodes that the script starts next
+    if not settings.redis.is_single_node:
+        # Don't block the script: this node may be waiting for nodes that the script starts next.
         _release_parent()
 
 
@@ -64,7 +68,7 @@ def _relay_until_done(log_fd: int, child: int) -> NoReturn:
 def _release_parent() -> None:
     for handler in logging.getLogger().handlers:
         handler.flush()
-    with suppress(OSError):  # the parent may have been interrupted
+    with suppress(OSError):  # The parent may already have exited, after a Ctrl-C.
         os.write(_STDERR, _DONE)
     _redirect_to_null(_STDERR)
 
@@ -78,7 +82,7 @@ def _redirect_to_null(*fds: int) -> None:
 
 @contextmanager
 def pid_file(settings: Settings) -> Iterator[None]:
-    """Keep this process's id in the ``pidfile``, if there is one."""
+    """Write this process's id to the configured ``pidfile``, if any, and remove it on exit."""
     path, text = settings.pid_file, f"{os.getpid()}\n"
     if path is None:
         yield
@@ -102,7 +106,7 @@ def pid_file(settings: Settings) -> Iterator[None]:
 
 
 def announce_ready(settings: Settings) -> None:
-    """Tell the log, systemd, and whoever reads Redis' standard output that clients are served."""
+    """Announce readiness in the log, to systemd, and on stdout as Redis does."""
     is_logged = log.isEnabledFor(logging.INFO)
     log.info(READY)
     notify(f"READY=1\nSTATUS={READY}")

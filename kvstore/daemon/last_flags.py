@@ -1,15 +1,18 @@
-"""The file ``last-flags`` in a node's directory, from which the manager repeats the node's settings.
+"""The file ``last-flags``, in which a node records its settings for the manager's next start.
 
-It is a command line: the flags of the last start, and the variables as flags, with absolute paths.
+The file is in the node's directory, and holds a command line: the flags of the last start, with
+environment variables turned into flags, and with absolute paths.
 
-Rule 1: it holds no secret. A flag whose value may hold one is there without it, as ``--name=``.
-Rule 2: the flags that the manager gives to all nodes are only in its own record. ``SHARED`` stands
-for them.
-Rule 3: a node confirms the file with an empty line after the pid in ``lock``. Versions up to 0.12.0
-remove that line at each start, so it proves that none of them has run since. Unlike the time of a
-file, it survives a copy of the directory.
+Rule 1: it holds no secret. A flag whose value may be secret is written as ``--name=``.
 
-The node writes it on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
+Rule 2: it omits the flags that the manager gives to all nodes, because ``cluster.json`` has them.
+The placeholder ``SHARED`` stands for them.
+
+Rule 3: a node *confirms* that the file is current by adding an empty line after the pid in the file
+``lock``. Versions up to 0.12.0 rewrite ``lock`` without that line at each start, so the line proves
+that no such version has run since. Unlike a modification time, it survives copying the directory.
+
+The node writes the file on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """
 
 from __future__ import annotations
@@ -30,15 +33,20 @@ log = logging.getLogger(__name__)
 
 FILE_NAME: Final = "last-flags"
 SHARED: Final = f"@{RECORD_NAME}"
-DIRECTIVES: Final = "@redis.conf"  # stands for Redis' directives, which may be passwords
-SHARED_VARIABLE: Final = "_KV_SHARED_FLAGS"  # in which the manager names the flags of rule 2
-# The directory implies these, or they only lead a new node to its cluster.
+# Recorded in place of the flags if the node was configured with Redis directives, because those may
+# contain passwords.
+DIRECTIVES: Final = "@redis.conf"
+# In this environment variable, the manager lists the names of the flags that all nodes share.
+SHARED_VARIABLE: Final = "_KV_SHARED_FLAGS"
+# These flags are not recorded. The directory's path implies the first two, and the others matter
+# only until a new node has entered a cluster.
 _NOT_REPEATED: Final = (
     *("--node-id", "--data-dir"),
     *("--primary", "--bootstrap-expect", "--join", "--restore-from"),
 )
 PORT_FLAGS: Final = ("--port", "--peer-port")
-_CONFIRMED: Final = b"\n\n"  # the end of ``lock`` by rule 3
+# The file ``lock`` ends with this if the process that wrote it has also updated ``last-flags``.
+_CONFIRMED: Final = b"\n\n"
 
 
 def flag_name(flag: str) -> str:
@@ -46,7 +54,7 @@ def flag_name(flag: str) -> str:
 
 
 def read_last_flags(directory: Path) -> list[str] | None:
-    """The flags in this node directory; None if they are not known."""
+    """Return the flags in this node directory's ``last-flags``, or None if it can't be read."""
     try:
         return shlex.split(os.fsdecode((directory / FILE_NAME).read_bytes()))
     except (OSError, ValueError):
@@ -54,7 +62,7 @@ def read_last_flags(directory: Path) -> list[str] | None:
 
 
 def is_confirmed(directory: Path) -> bool:
-    """Whether the last node that ran in this directory has confirmed the file, by rule 3."""
+    """Return whether the last process in this directory has marked ``last-flags`` as current."""
     try:
         return (directory / "lock").read_bytes().endswith(_CONFIRMED)
     except OSError:
@@ -62,7 +70,11 @@ def is_confirmed(directory: Path) -> bool:
 
 
 def write_last_flags(settings: Settings) -> None:
-    """Record this start, if a manager could find the directory. The caller has locked that."""
+    """Write the flags of this start to ``last-flags``. The caller must have locked the directory.
+
+    The file is written only for a directory on disk that is named after its node, because a manager
+    looks for no other.
+    """
     directory = settings.data_dir
     flags, path = _flags_to_repeat(settings), directory / FILE_NAME
     try:
@@ -71,10 +83,10 @@ def write_last_flags(settings: Settings) -> None:
                 write_atomically(path, os.fsencode(f"{shlex.join(flags)}\n"))
             _confirm(directory)
             return
-    except OSError as error:  # a node starts on a full disk too
+    except OSError as error:  # Only warn, because a node must start on a full disk too.
         log.warning("can't write %s, so kv-cluster does not know these settings: %s", path, error)
     with suppress(OSError):
-        path.unlink()  # it describes an earlier start
+        path.unlink()  # An existing file describes an earlier start, and would mislead.
 
 
 def _confirm(directory: Path) -> None:
@@ -86,7 +98,10 @@ def _confirm(directory: Path) -> None:
 
 
 def select_own_flags(flags: Iterable[str], shared_names: Iterable[str] = ()) -> list[str]:
-    """Return the flags that a manager has to repeat for one node, apart from its ports."""
+    """Return the flags that a manager has to repeat for this particular node.
+
+    That excludes the flags in ``shared_names``, the ports, and the flags in ``_NOT_REPEATED``.
+    """
     left_out = {SHARED, *_NOT_REPEATED, *PORT_FLAGS, *shared_names}
     return [each for each in flags if flag_name(each) not in left_out]
 
@@ -96,7 +111,8 @@ def _flags_to_repeat(settings: Settings) -> list[str]:
         return [DIRECTIVES]
     shared = os.environ.get(SHARED_VARIABLE, "").split()
     flags = select_own_flags(settings.flags, shared)
-    # The ports count wherever they came from, because the manager's flags would override a file.
+    # Take the ports from the settings instead of the flags, because they may come from a config
+    # file. The manager always passes ports as flags, which would silently override that file.
     if SHARED_VARIABLE not in os.environ:
         flags.append(f"--port={settings.port}")
     if settings.peer_port != settings.port + PEER_PORT_OFFSET:

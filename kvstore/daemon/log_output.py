@@ -1,6 +1,7 @@
-"""Logging to stderr, and to Redis' ``logfile`` or syslog. Only a dedicated thread blocks on the output.
+"""Logging to stderr, and to Redis' ``logfile`` or syslog.
 
-Each module logs to ``logging.getLogger(__name__)``. Thread ``main`` configures it once.
+A dedicated thread does all the writing, so slow output blocks no other thread. Each module logs to
+``logging.getLogger(__name__)``. Thread ``main`` configures logging once.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from raft.util.clock import REAL_CLOCK
 
 log = logging.getLogger(__name__)
 
-RECORDS_MAX: Final = 1000  # that wait for ``stderr-writer``
+RECORDS_MAX: Final = 1000  # the most log records that may wait for the writer thread
 FLUSH_S: Final = 1.0
 
-# Takes a record's level and its line. Raises OSError.
+# A log destination: a function that takes the level and the formatted line, and may raise OSError.
 Output = Callable[[int, bytes], None]
 
 
@@ -42,7 +43,8 @@ def configure_logging(settings: Settings) -> None:
         facility = getattr(syslog, f"LOG_{settings.syslog_facility.upper()}")
         syslog.openlog(settings.syslog_ident, syslog.LOG_PID, facility)
         others.append(_send_to_syslog)
-    # Without stderr its file number may become that of a data file: nothing may be written to it.
+    # If the process was started with stderr closed, descriptor 2 may be reused for a data file. Log
+    # nothing in that case, so that the file is not corrupted.
     if sys.stderr is not None:
         handler = LogQueue(sys.stderr.fileno(), others)
     handler.setFormatter(formatter_for(settings))
@@ -65,7 +67,10 @@ def warnings_on_stderr() -> Iterator[None]:
 
 
 def _add_log_file(outputs: list[Output], path: Path | None) -> str:
-    """Add the ``logfile``, unless it is a standard stream. Returns why it can't be written, if so."""
+    """Add the ``logfile`` to ``outputs``, unless it is a standard stream such as /dev/stdout.
+
+    Returns a warning if the file can't be written, or else "".
+    """
     if path is None or (
         path.parts[:2] in (("/", "dev"), ("/", "proc")) and not path.is_relative_to("/dev/shm")
     ):
@@ -82,7 +87,7 @@ def _add_log_file(outputs: list[Output], path: Path | None) -> str:
 
 
 def _append(path: Path, level: int, line: bytes) -> None:
-    """Open the file for each line, as Redis does, so that logrotate needs no signal."""
+    """Append a line, reopening the file each time as Redis does, so logrotate needs no signal."""
     with path.open("ab") as file:
         file.write(line)
 
@@ -103,7 +108,8 @@ class LogQueue(QueueHandler):
     def __init__(self, fd: int, others: Sequence[Output] = ()) -> None:
         self._records: Queue[logging.LogRecord] = Queue(RECORDS_MAX)
         super().__init__(self._records)
-        # Not sys.stderr: when the interpreter ends it waits for the lock of whoever writes to that.
+        # Write to the descriptor instead of sys.stderr. At exit the interpreter takes the lock of
+        # sys.stderr, and would hang if the writer thread were blocked while holding it.
         self._fd = fd
         self._others = others
         self._lost_count = 0  # guarded by the handler's lock
@@ -112,8 +118,9 @@ class LogQueue(QueueHandler):
         threading.Thread(target=self._run, name="stderr-writer", daemon=True).start()
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        """Format the message now, because the arguments may change."""
-        with suppress(Exception):  # if they don't fit the message, ``_write`` reports it
+        """Format the message before it is queued, because its arguments may change afterwards."""
+        # If the arguments don't fit the format string, ``_write`` fails too and reports it.
+        with suppress(Exception):
             record.msg, record.args = _sanitized_message(record), None
         return record
 
@@ -131,7 +138,7 @@ class LogQueue(QueueHandler):
             self._lost_count += 1
 
     def flush(self) -> None:
-        """Wait until all is written, for FLUSH_S at most. ``logging.shutdown`` calls this."""
+        """Wait up to FLUSH_S until the queue is written out. ``logging.shutdown`` calls this."""
         records = self._records
         with records.all_tasks_done:
             records.all_tasks_done.wait_for(lambda: not records.unfinished_tasks, FLUSH_S)
@@ -154,8 +161,8 @@ class LogQueue(QueueHandler):
             while data:
                 data = data[os.write(self._fd, data) :]
         except OSError:
-            pass  # nowhere to report it
-        except Exception:  # noqa: BLE001  # a bug in the call that logged this
+            pass  # Stderr itself has failed, so there is nowhere to report the error.
+        except Exception:  # noqa: BLE001  # The logging call had bad arguments.
             self.handleError(record)
 
 
@@ -165,10 +172,10 @@ _CONVERSION: Final = re.compile(r"=?%[^a-z]*[a-z]")
 
 
 def _sanitized_message(record: logging.LogRecord) -> str:
-    """The message on one line, with each value after ``key=`` free of spaces and ``=``.
+    """Format the message as one line, escaping spaces and ``=`` in each value after ``key=``.
 
-    A value may be a name chosen by an attacker. Other programs read the log, and block addresses
-    that they find in it.
+    An attacker may choose a value, such as a user name. Tools like fail2ban read the log and block
+    the addresses in it, so a value must not be able to forge a field or a line.
     """
     if isinstance(record.args, tuple) and record.args:
         conversions = _CONVERSION.findall(record.msg.replace("%%", ""))
@@ -180,7 +187,7 @@ def _sanitized_message(record: logging.LogRecord) -> str:
 
 
 def _escaped(text: str, others: str = "") -> str:
-    """The text with ``\\x0a`` and the like for what can't be seen, and for ``others``."""
+    r"""Escape unprintable characters, and those in ``others``, as ``\x0a`` and the like."""
     if text.isprintable() and not any(char in text for char in others):
         return text
     return "".join(
@@ -200,16 +207,16 @@ def formatter_for(settings: Settings) -> logging.Formatter:
 
 
 class _TextFormatter(logging.Formatter):
-    """Times in ISO 8601 with the zone's offset, so that logs of several machines can be compared."""
+    """Formats times in ISO 8601 with the UTC offset, so that different hosts' logs line up."""
 
     def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802
-        """As in 2026-12-17T18:30:00.123+01:00."""
+        """Return the record's time in the form 2026-12-17T18:30:00.123+01:00."""
         time_of_record = datetime.fromtimestamp(record.created, UTC).astimezone()
         return time_of_record.isoformat(timespec="milliseconds")
 
 
 class _JsonFormatter(_TextFormatter):
-    """One JSON object a line, for programs that collect logs."""
+    """Formats each record as one line of JSON, for log collectors."""
 
     def format(self, record: logging.LogRecord) -> str:
         fields = {

@@ -1,9 +1,9 @@
-"""``RoleLog``: logs each change of this node's role in the words of the manual.
+"""``RoleLog``: logs each change of this node's role, as in "node1 is now the primary".
 
-Raft's own lines speak of leaders and followers, and are meant for programs and for bug reports.
-These lines are for a person who watches the nodes' terminals.
+The Raft library's own log lines speak of leaders and followers, and are meant for programs and bug
+reports. These lines use the manual's terms, for a person who watches the nodes' terminals.
 
-Thread ``raft-loop``.
+Runs on thread ``raft-loop``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ log = logging.getLogger(__name__)
 
 
 class RoleLog:
-    """Remembers its last line, because Raft also reports changes that leave the role as it is."""
+    """Logs changes of the node's role and of the primary.
+
+    It skips repeated lines, because Raft also notifies it of changes that affect neither.
+    """
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
@@ -33,7 +36,7 @@ class RoleLog:
 
 
 def describe_role(status: NodeStatus) -> str:
-    """Return a sentence about the node's role, or "" if it does not know its cluster's members."""
+    """Return a sentence about the node's role, or "" if its member list does not include it."""
     name, role, leader = status.identity.node_id, NodeRole.of(status), status.leader
     if not any(each.member.member_id == status.identity.member_id for each in status.members):
         return ""
@@ -41,7 +44,8 @@ def describe_role(status: NodeStatus) -> str:
         return f"{name} is now the primary"
     if role is NodeRole.CANDIDATE:
         return f"{name} is now a candidate, and asks for votes to become the primary"
-    # A witness leads only until a node with data can take over, so it is never the primary.
+    # A witness can be Raft's leader, but only until a node with data can take over. So it is never
+    # called the primary.
     primary = "no primary is known"
     if leader is not None and not leader.witness:
         primary = f"{leader.node_id} is the primary"

@@ -1,11 +1,14 @@
-"""The checks and warnings of a node's start, and their dry run for ``--check-config``.
+"""The checks and warnings at a node's start, and their dry run for ``--check-config``.
 
-Rule 1: nothing here changes a file, reads keys, or asks another node. So it is quick, and works
-beside the running node.
-Rule 2: the dry run calls the functions that the start calls. A new check belongs in
-``check_settings``, which both run, unless it needs the data directory or a port.
-Rule 3: the dry run also fails for a mistake with which a node starts, and which it then reports. A
-warning about a deliberate choice, or about the user and the limits of this process, is only printed.
+Rule 1: nothing here changes a file, loads keys, or contacts another member. So the dry run is
+quick, and is safe while the node is running. It may ask that running node for the member list.
+
+Rule 2: the dry run calls the same functions as a real start. Put a new check in ``check_settings``,
+which both run, unless it needs the data directory or a port.
+
+Rule 3: the dry run is stricter than a start. It also fails for a wrong setting that a node would
+only report, such as an unwritable ``logfile``. It merely prints warnings about deliberate choices,
+such as ``--fsync no``, and about this process's user and resource limits.
 
 Runs on thread ``main``, for ``kv_store_server.py``.
 """
@@ -86,7 +89,7 @@ def _warn_of_risks(settings: Settings) -> None:
 
 
 def check_settings(settings: Settings) -> None:
-    """The checks before the data directory is opened.
+    """Run the checks that come before the data directory is opened.
 
     Raises ConfigError, JoinError or PermissionError.
     """
@@ -95,7 +98,7 @@ def check_settings(settings: Settings) -> None:
 
 
 def check_restore_and_users(settings: Settings, identity: Identity) -> list[User]:
-    """The checks that depend on the node's identity. Returns the users of its files.
+    """Run the checks that need the node's identity, and return the users in its config files.
 
     Raises ConfigError or JoinError.
     """
@@ -104,13 +107,17 @@ def check_restore_and_users(settings: Settings, identity: Identity) -> list[User
 
 
 def _file_users(settings: Settings, identity: Identity) -> list[User]:
-    """The users of --acl-file or of a redis.conf. Raises ConfigError if this start would apply bad ones."""
+    """Return the ACL users that --acl-file or a redis.conf defines.
+
+    Invalid users raise ConfigError only if this start may apply them: on a node that may create a
+    new cluster, or on a single node that is configured like a Redis.
+    """
     if settings.witness:
         return []
     may_found = not identity.cluster_id and settings.restore_from is None
     if may_found or settings.redis.is_single_node:
         return [line.user for line in read_first_users(settings)]
-    with suppress(AclFileError):  # the watchdog reports it
+    with suppress(AclFileError):  # The node can start anyway. Its watchdog reports the bad file.
         return [line.user for line in read_user_lines(settings)]
     return []
 
@@ -119,10 +126,10 @@ def _file_users(settings: Settings, identity: Identity) -> list[User]:
 
 
 def dry_run_settings(settings: Settings) -> Settings:
-    """Check the settings and the small files that they name, and log the warnings of a start.
+    """Check the settings and the small files that they name, and log a start's warnings.
 
-    Returns the settings that a start would use on this host. Raises the error that would end the
-    start, or a ConfigError with all the mistakes that the node would report.
+    Returns the settings that a start would use on this host. Raises the error that would abort the
+    start, or a ConfigError that lists the wrong settings which a running node would only report.
     """
     warnings = [
         *settings.redis.warnings,
@@ -142,7 +149,10 @@ def dry_run_settings(settings: Settings) -> Settings:
 
 
 def dry_run_data_dir(settings: Settings) -> None:
-    """Check what depends on the data directory. Raises as ``dry_run_settings`` does."""
+    """Run the checks of ``--check-config`` that depend on the data directory.
+
+    Raises the same kinds of errors as ``dry_run_settings``.
+    """
     identity = read_identity(settings)
     has_cluster = bool(identity.cluster_id)
     users = check_restore_and_users(settings, identity)
@@ -156,13 +166,16 @@ def dry_run_data_dir(settings: Settings) -> None:
 
 
 def _refuse(mistakes: Iterable[str]) -> None:
-    """Raises ConfigError with one line for each text that is not empty, if there is any."""
+    """Raise a ConfigError that lists the non-empty messages, one per line, if there are any."""
     if text := "\n".join(filter(None, mistakes)):
         raise ConfigError(text)
 
 
 def _find_mistakes(settings: Settings) -> Iterator[str]:
-    """Yield a text for each mistake that a node reports once it runs, and "" for a passed check."""
+    """Yield a message for each wrong setting that a node would report but still start with.
+
+    A check that passes may yield "".
+    """
     for name, path in ("logfile", settings.log_file), ("pidfile", settings.pid_file):
         if path is not None and not _is_writable(path):
             yield (
@@ -177,25 +190,24 @@ def _find_mistakes(settings: Settings) -> Iterator[str]:
     except ConfigError as error:
         yield str(error)
     try:
-        if (
-            settings.acl_file is None or settings.acl_file.exists()
-        ):  # an existing cluster needs none
+        # A missing ACL file is no mistake, because an existing cluster already has its users.
+        if settings.acl_file is None or settings.acl_file.exists():
             read_user_lines(settings)
     except AclFileError as error:
         yield str(error)
 
 
 def _is_writable(path: Path) -> bool:
-    """A start finds this out by writing, which a dry run must not do."""
+    """Return whether the file seems writable, without writing to it as a real start would."""
     if path.parts[:2] in (("/", "dev"), ("/", "proc")) and not path.is_relative_to("/dev/shm"):
-        return True  # a standard stream, which the node has open already
+        return True  # This is a standard stream such as /dev/stdout, which is already open.
     if os.path.exists(path):
         return not path.is_dir() and os.access(path, os.W_OK)
     return path.parent.is_dir() and os.access(path.parent, os.W_OK | os.X_OK)
 
 
 def _explain_failing_saves(settings: Settings) -> str:
-    """Why the node would report RDB_SAVE_FAILS at its first save point; "" if it would not."""
+    """Return why automatic RDB saves would fail (the problem RDB_SAVE_FAILS), or else ""."""
     dump = settings.redis_files.saved_dump
     is_created = settings.data_dir.absolute().is_relative_to(dump.parent.absolute())
     if not settings.save_points or (is_created and not dump.parent.exists()):
@@ -208,7 +220,7 @@ def _explain_failing_saves(settings: Settings) -> str:
 
 
 def _explain_ignored_preference(settings: Settings, identity: Identity) -> str:
-    """Why the node would report PREFERRED_PRIMARY; "" if it would not, or if that is not known."""
+    """Return why --preferred-primary would be ignored, or "" if it works or that is not known."""
     if (name := settings.preferred_primary) is None:
         return ""
     if name == identity.node_id:
@@ -224,7 +236,10 @@ def _explain_ignored_preference(settings: Settings, identity: Identity) -> str:
 
 
 def _query_members(settings: Settings, identity: Identity) -> dict[str, Mapping[str, object]]:
-    """The members by name, as the node that runs in the data directory knows them; else none."""
+    """Ask the node that is running in the data directory for the cluster's members, by name.
+
+    Returns {} if no such node is running, or if it does not answer.
+    """
     if not (identity.cluster_id and is_locked(settings.data_dir)):
         return {}
     secret = SecretFile(settings.cluster_secret_file, settings.data_dir)
