@@ -1,11 +1,13 @@
 """``BackgroundWork``: the share of its time that a node gives to work that no client waits for.
 
-Saves, copies of the state, expiry and defragmentation all go by this one share. It is at least a
-quarter, as for Redis' expiry, so the work ends beside any load. It grows with the event loop's idle time.
-Work that memory or disk can't wait for does not pause.
+Saves, copies of the state, key expiry and defragmentation all use the same share. It grows with the
+event loop's idle time. It is never below a quarter, as for Redis' expiry, so that the work finishes
+under any load. Work that is urgent, because memory or disk space is running out, is not slowed
+down.
 
-A thread keeps to the share by pauses. A lower priority would not do, because a thread that holds the
-GIL must not wait for a processor. For child processes it does: see ``background_process.py``.
+A thread keeps to the share by sleeping between short steps of work. Lowering its priority would not
+do: while it waited for a processor with the GIL held, all other threads would wait too. Child
+processes do get a lower priority: see ``kvstore/system/background_process.py``.
 """
 
 from __future__ import annotations
@@ -19,15 +21,21 @@ from typing import Final
 from raft.util.clock import Clock
 
 SHARE_MIN: Final = 0.25
-# A step's waits for the processor and the disk count, because clients wait for these too.
+# Background work runs for this long between two pauses. This is wall-clock time: waiting for the
+# processor or the disk counts as work, because clients wait for the same processor and disk.
 STEP_S: Final = 0.002
 PAUSE_S_MAX: Final = 0.1
 _PAUSE_S_MIN: Final = 0.0005
-COMPACTION_NOTICE_S: Final = 2.0  # another node's notice holds for so long, and is repeated
+# Another node counts as compacting its state file for this long after it has last said so. It
+# repeats that notice for as long as it compacts.
+COMPACTION_NOTICE_S: Final = 2.0
 
 
 class BackgroundWork:
-    """One node's share for background work. The cron updates it, and any thread may read it."""
+    """The share of the time, from 0.25 to 1, that this node's background work may take.
+
+    A periodic task calls ``update``. Any thread may read ``share``.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
@@ -35,27 +43,36 @@ class BackgroundWork:
         self._updated_s, self._busy_s = clock.now_s(), 0.0
 
     def update(self, busy_s: float) -> None:
-        """Set the share. ``busy_s`` is the event loop's total."""
+        """Recompute ``share`` from how idle the event loop has been since the last call.
+
+        ``busy_s`` is the total time for which the event loop has been busy since it started.
+        """
         now_s = self.clock.now_s()
         if now_s > self._updated_s:
             idle_share = max(0.0, 1 - (busy_s - self._busy_s) / (now_s - self._updated_s))
-            # Squared, because a queue grows ever faster as a server nears its capacity.
+            # The idle share is squared, so background work backs off early: clients' waiting times
+            # rise ever more steeply as a server nears its capacity.
             self.share = max(SHARE_MIN, min(1.0, idle_share) ** 2)
         self._updated_s, self._busy_s = now_s, busy_s
 
 
 class Compactions:
-    """Lets nodes take turns at compacting their state files, so that a majority stays prompt."""
+    """Tracks which nodes are compacting their state files, so that they can take turns.
+
+    A compaction slows a node's disk. If only one node compacts at a time, the others can still
+    commit writes quickly.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.notify_others: Callable[[], None] = lambda: None  # continues in their ``on_notice``
+        # Tells the other nodes that this one is compacting. Each of them then calls ``on_notice``.
+        self.notify_others: Callable[[], None] = lambda: None
         self._is_running = False
         self._noticed_s = -math.inf
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Tell the other nodes, during the block, that this one is compacting."""
+        """Tell the other nodes that this one is compacting, until the ``with`` block ends."""
         self._is_running = True
         try:
             self.notify_others()
@@ -65,7 +82,7 @@ class Compactions:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether the notice has to be repeated."""
+        """Whether this node is compacting, so that ``cron`` must keep telling the other nodes."""
         return self._is_running
 
     def cron(self) -> None:
@@ -81,14 +98,18 @@ class Compactions:
 
 
 class DutyCycle:
-    """Pauses the thread that has created it, so that its work keeps to the share."""
+    """Makes a thread sleep between steps of work, so that it keeps to ``BackgroundWork.share``."""
 
     def __init__(self, work: BackgroundWork, can_wait: Callable[[], bool]) -> None:
         self._work, self._can_wait = work, can_wait
-        self._began_s = work.clock.now_s()  # of this step
+        self._began_s = work.clock.now_s()  # when the current step of work began
 
     def pause_if_due(self) -> None:
-        """Pause if a step has ended. Call it often."""
+        """Sleep, if the thread has worked for STEP_S since its last pause and the work can wait.
+
+        Call this often during the work. With a share of a quarter, 2 ms of work are followed by 6
+        ms of sleep.
+        """
         took_s = self._work.clock.now_s() - self._began_s
         if took_s < STEP_S:
             return

@@ -1,8 +1,11 @@
-"""``DataDisk``: measures the disk of a node's data, and cuts the archived log to its budget.
+"""``DataDisk``: measures the disk of the data directory, and frees space on it.
 
-``disk_budget.py`` decides. A cut is recorded in a file, so that its problem outlasts a restart.
+It frees space by deleting the oldest part of the *log archive*: the old log segments that are kept
+for point-in-time recovery. ``disk_budget.py`` decides how much has to go. Such a deletion is called
+a *cut*. It is recorded in the file ``archive.cut``, so that the node still reports the problem
+LOG_ARCHIVE_SHORT after a restart.
 
-Any thread may call the methods. Those that delete may wait for the disk.
+Any thread may call the methods. A method that deletes segments may have to wait for the disk.
 """
 
 from __future__ import annotations
@@ -30,13 +33,13 @@ CUT_FILE: Final = "archive.cut"
 class ArchiveCut(NamedTuple):
     """The part of the archived log that was deleted for lack of space."""
 
-    end_index: int  # of the first entry after it
+    end_index: int  # the index of the first log entry after the deleted part
     size_bytes: int
-    since_ms: int  # when its first segment was written, in Unix time
+    since_ms: int  # when the first deleted segment was written, in Unix time
 
 
 class NoRoomError(OSError):
-    """The budget has no room for a copy of the state. Nothing was written or deleted."""
+    """The disk has no room for a copy of the state. Nothing was written or deleted."""
 
     def __init__(self, copy_bytes: int, missing_bytes: int) -> None:
         text = (
@@ -50,25 +53,39 @@ class NoRoomError(OSError):
 
 
 class DataDisk:
-    """The disk of one data directory."""
+    """Measures the disk of one data directory, and makes room on it for copies of the state."""
 
     def __init__(self, directory: Path, measure_state: Callable[[Disk], Disk]) -> None:
-        """``measure_state`` adds what the state file knows to a measurement."""
+        """Read the record of any archived log segments that were deleted for lack of space.
+
+        ``measure_state`` gets each measurement of the disk, and returns it completed with the
+        figures that only ``StateDb`` knows, such as the size of the state file.
+        """
         self.directory = directory
         self._measure_state = measure_state
-        # A node sets these, once it has a log and a store.
+        # The node replaces these two callbacks once it has a log and a store. The first returns the
+        # log's size and its size limit. The second returns the size of the unsaved rows.
         self.measure_log: Callable[[], tuple[int, int]] = lambda: (0, 0)  # its size, and its limit
         self.count_unsaved: Callable[[], int] = lambda: 0
-        self._segment_sizes: dict[str, int] = {}  # of the archive as last listed, by file name
-        self._archive_bytes = 0  # their sum
-        self._lock = threading.Lock()  # held from a decision until it is carried out
+        # The size of each archived log segment by file name, as of the last ``measure_archive``.
+        self._segment_sizes: dict[str, int] = {}
+        self._archive_bytes = 0  # the total size of the archived log segments
+        # Held from the decision that a copy fits, or that segments must be deleted, until it is
+        # carried out. Otherwise two threads could count on the same free space.
+        self._lock = threading.Lock()
         self._granted_bytes = 0
         self.archive_cut = _read_cut(directory / CUT_FILE)
         self.last = Disk(0, 0)  # the latest measurement
-        self.is_tight = self.last.is_tight  # kept, because every entry asks
+        # Whether the disk is so short of space that an early save may soon be needed. This is
+        # cached, because it is read whenever log entries are applied.
+        self.is_tight = self.last.is_tight
 
     def measure(self) -> Disk:
-        """Measure the disk now, as far as the state file may use it (``ulimit -f``). Raises OSError."""
+        """Measure the disk, and keep the result in ``last``. Raises OSError.
+
+        If the process has a limit on file sizes (``ulimit -f``), the free space is capped at how
+        much the state file may still grow.
+        """
         disk = self._measure_for_files()
         allowed_bytes = max(0, file_size_rlimit() - disk.state_bytes)
         if allowed_bytes < disk.free_bytes + disk.archive_bytes:
@@ -88,20 +105,24 @@ class DataDisk:
         return self._measure_state(disk)
 
     def measure_archive(self) -> int:
-        """Return the size of the archive, which later measurements include. Raises OSError."""
+        """Return the total size of the archived log segments. Raises OSError.
+
+        ``measure`` does not list the segments itself, but uses the size that this method last
+        found.
+        """
         known, sizes = self._segment_sizes, {}
-        # There may be thousands of segments, so only a new one costs a Path and a system call.
+        # There may be thousands of segments, so remember their sizes and ``stat`` only new ones.
         for name in os.listdir(self.directory):
             if name in known:
                 sizes[name] = known[name]
             elif ARCHIVED_NAME.fullmatch(name):
-                with suppress(FileNotFoundError):  # it has just expired
+                with suppress(FileNotFoundError):  # another thread has just deleted the segment
                     sizes[name] = (self.directory / name).stat().st_size
         self._segment_sizes, self._archive_bytes = sizes, sum(sizes.values())
         return self._archive_bytes
 
     def missing_bytes(self, copy_bytes: int, purpose: Purpose) -> int:
-        """How much is lacking for a copy; 0 if it fits. Raises OSError."""
+        """Return how many more free bytes a copy of the state needs, or 0. Raises OSError."""
         self.measure_archive()
         if not self._measure_for_files().missing_bytes(copy_bytes, purpose):
             return 0
@@ -109,7 +130,10 @@ class DataDisk:
         return self._measure_for_files().missing_bytes(copy_bytes, purpose)
 
     def reclaim(self) -> None:
-        """Delete the part of the archive that exceeds its budget. A failure is only logged."""
+        """Delete the oldest archived log segments if the disk is too full to keep them all.
+
+        A failure is only logged.
+        """
         try:
             if self._excess_archive_bytes():
                 with self._lock:
@@ -120,14 +144,17 @@ class DataDisk:
     def _excess_archive_bytes(self, copy_bytes: int = 0) -> int:
         if not self.measure_archive():
             return 0
-        # A granted copy may be written already, and nothing is deleted for space that counts twice.
+        # Ignore the space that is reserved for copies in progress. What they have written is
+        # already missing from the free space, and counting it twice would delete too many segments.
         return self._measure_for_files()._replace(granted_bytes=0).excess_archive_bytes(copy_bytes)
 
     @contextmanager
     def grant(self, copy_bytes: int, purpose: Purpose, freed_bytes: int = 0) -> Iterator[None]:
-        """Make room for a copy that the block writes. Raises NoRoomError or another OSError.
+        """Reserve disk space for a copy of the state, which the ``with`` block writes.
 
-        ``freed_bytes`` is the size of a file that the block deletes first.
+        Archived log segments are deleted if that is needed to make room. ``freed_bytes`` is the
+        size of any files that the block deletes before it writes the copy. Raises NoRoomError if
+        the copy does not fit, or another OSError.
         """
         growth_bytes = copy_bytes - freed_bytes
         with self._lock:
@@ -143,7 +170,10 @@ class DataDisk:
                 self._granted_bytes -= copy_bytes
 
     def forget_cut(self, needed_index: int) -> None:
-        """Drop the record of a cut if no restore needs an entry before this index. Raises OSError."""
+        """Forget that archived segments were deleted for lack of space, once no restore needs them.
+
+        ``needed_index`` is the first log entry that a restore may still need. Raises OSError.
+        """
         with self._lock:
             if self.archive_cut is not None and self.archive_cut.end_index <= needed_index:
                 (self.directory / CUT_FILE).unlink(missing_ok=True)
@@ -167,12 +197,13 @@ class DataDisk:
             cut = self.archive_cut or ArchiveCut(0, 0, segment.written_ms())
             segment.path.unlink()
             self.archive_cut = ArchiveCut(segment.end, cut.size_bytes + size_bytes, cut.since_ms)
-            with suppress(OSError):  # then a restart forgets it
+            # If the file can't be written, the only harm is that a restart forgets this deletion.
+            with suppress(OSError):
                 (self.directory / CUT_FILE).write_text(" ".join(map(str, self.archive_cut)))
 
 
 def _read_cut(path: Path) -> ArchiveCut | None:
     try:
         return ArchiveCut(*map(int, path.read_bytes().split()))
-    except (OSError, ValueError, TypeError):  # there was none, or a crash has torn the file
+    except (OSError, ValueError, TypeError):  # the file is missing, or a crash has torn it
         return None

@@ -1,11 +1,15 @@
-"""The budget of one disk: who may take its space, and what has to go for that. It does no I/O.
+"""The budget of one disk: what may take its space, and what is deleted to make room.
 
-Rule 1: a copy of the state gets its room before it is begun. If it can't, nothing is deleted for it.
-Rule 2: only the archived log gives way, and it counts as free for every write and copy. It leaves
-more space free than it takes. Backups are not the budget's to delete.
-Rule 3: the next save always fits. It comes early, and then entries wait for it.
+Rule 1: a node begins a copy of its state (a snapshot, backup or RDB file) only if the copy will
+fit. If it will not, nothing is deleted for it.
+Rule 2: the budget deletes only the *log archive*, the old log segments that are kept for
+point-in-time recovery. It never deletes a backup. Because the archive can be deleted, its space
+counts as available to writes and copies. The archive must leave more space free than it takes.
+Rule 3: the next save of the state must always fit. So as the unsaved rows grow, the save begins
+early, and if they grow further, the node stops applying log entries until the save is done.
 
-``data_disk.py`` measures a node's disk, and carries these decisions out. See docs/adr/0064.
+This module does no I/O. ``data_disk.py`` measures a node's disk, and carries these decisions out.
+The reasons are in docs/adr/0064.
 """
 
 from __future__ import annotations
@@ -23,22 +27,31 @@ from raft.storage.disk_health import (
     warning_bytes,
 )
 
-SAVE_COPIES: Final = 2  # a save has its rows in sqlite's -wal and in the state file at once
-# A save is due when it would take this share of the free space. At twice as much, entries wait for
-# it: even deletions change blocks, which have to be written.
+# A save needs disk space for its rows twice: they are in sqlite's write-ahead log (the -wal file)
+# and in the state file at the same time.
+SAVE_COPIES: Final = 2
+# A save begins early when it would take this share of the free disk space. At twice this share, the
+# node stops applying entries until the save is done. That includes deletions: removing an element
+# from a large collection changes one of its blocks, which then has to be saved.
 SAVE_FREE_SHARE_MAX: Final = 1 / 8
-# Beside the backups: the state file with its changes, a copy of that, and a save.
+# Apart from backups, the disk needs room for the data this many times: for the state file, for a
+# copy of that file, and for the rows that a save writes.
 STATE_COPIES: Final = 3
-# The archive leaves this free, and its own size besides. So however fast it grows between two
-# checks, the disk does not warn, and other programs have room too.
+# The log archive must leave this much disk space free, plus as much as its own size. So even if it
+# grows fast between two checks, it causes no low-disk warning, and other programs have room.
 ARCHIVE_SPARE_BYTES: Final = 2 * DISK_WARNING_BYTES
-_COMPACTION_COPIES: Final = 2  # the copy, and what sqlite sorts for its index
+# A compaction needs free space for the state twice: for the new file, and for the temporary files
+# in which sqlite sorts that file's index.
+_COMPACTION_COPIES: Final = 2
 
 
 def required_disk_bytes(
     data_bytes: int, log_bytes_max: int, backups_count: int = 0, archive_bytes: int = 0
 ) -> int:
-    """The size of a disk that keeps all promises: the formula of docs/MACHINES.md."""
+    """Return the disk size that is enough for this much data, log, backups and archived log.
+
+    This is the formula of docs/MACHINES.md.
+    """
     copies_bytes = (STATE_COPIES + max(1, backups_count)) * data_bytes
     return copies_bytes + PINNED_FACTOR * log_bytes_max + 2 * archive_bytes + ARCHIVE_SPARE_BYTES
 
@@ -46,21 +59,26 @@ def required_disk_bytes(
 class Purpose(Enum):
     """What a copy of the state is for."""
 
-    SNAPSHOT = auto()  # a follower, an operator or a compaction waits for it: it may hold up writes
-    BACKUP = auto()  # a scheduled one
+    # A copy for a follower, an operator or a compaction. It can't be put off, so it may take even
+    # the space that clients' writes need.
+    SNAPSHOT = auto()
+    BACKUP = auto()  # a scheduled backup
     DUMP = auto()  # an RDB file
 
 
 class Disk(NamedTuple):
-    """A disk at one moment. One that holds only backups has just the first two fields."""
+    """A measurement of a disk, with the decisions that follow from it.
+
+    For a disk that holds only backups, just ``total_bytes`` and ``free_bytes`` are set.
+    """
 
     total_bytes: int
     free_bytes: int
     log_bytes: int = 0
     log_bytes_max: int = 0
-    state_bytes: int = 0  # of the state file, and so at most of a copy
-    unsaved_bytes: int = 0  # the rows of the next save
-    granted_bytes: int = 0  # to copies that are being written
+    state_bytes: int = 0  # the used size of the state file; a copy of the state is no larger
+    unsaved_bytes: int = 0  # the size of the changed rows that the next save has to write
+    granted_bytes: int = 0  # space that is reserved for copies of the state in progress
     archive_bytes: int = 0
 
     # ---- How much must stay free ----
@@ -75,29 +93,33 @@ class Disk(NamedTuple):
 
     @property
     def is_almost_full(self) -> bool:
-        """Whether Raft may refuse writes now."""
+        """Whether the disk has so little free space that Raft may be refusing writes."""
         return self.free_bytes < self._reserve_bytes + SAVE_COPIES * self.unsaved_bytes
 
     def _log_growth_bytes(self, factor: int, total_share: float) -> int:
-        """On a small disk, Raft keeps the log shorter than its setting."""
+        """Return how much the log may still grow until it is ``factor`` times its size limit.
+
+        On a small disk Raft keeps the log shorter than that, so the log is assumed to take at most
+        ``total_share`` of the disk.
+        """
         size_bytes = min(factor * self.log_bytes_max, int(total_share * self.total_bytes))
         return max(0, size_bytes - self.log_bytes)
 
     @property
     def least_bytes(self) -> int:
-        """With less free space, the next save may fail, or the log take no deletion."""
+        """The free space needed to finish the next save, and to log commands that delete keys."""
         return min(floor_bytes(self.total_bytes), self.free_bytes // 2) + self._claimed_bytes
 
     @property
     def needed_bytes(self) -> int:
-        """With less free space, writes may soon be refused."""
+        """The free space needed to keep accepting all writes while the log grows to its limit."""
         if not self.log_bytes_max:
             return self.least_bytes
         return self._reserve_bytes + self._log_growth_bytes(1, 1 / 8) + self._claimed_bytes
 
     @property
     def wanted_bytes(self) -> int:
-        """With less free space, the disk may soon count as filling up."""
+        """The free space that avoids a low-disk warning even if the log grows to its maximum."""
         if not self.log_bytes_max:
             return self.least_bytes
         growth_bytes = self._log_growth_bytes(PINNED_FACTOR, 1 / 2)
@@ -105,19 +127,28 @@ class Disk(NamedTuple):
 
     @property
     def spare_bytes(self) -> int:
-        """With less free space, the state file gives up all that it does not need."""
+        """The free space below which the state file is shrunk, to give its unused pages back.
+
+        This is a little above the threshold of the low-disk warning.
+        """
         return int(RECOVERY_FACTOR * warning_bytes(self.total_bytes))
 
     # ---- Files ----
 
     def excess_archive_bytes(self, copy_bytes: int = 0) -> int:
-        """How much of the archive has to go now, or before a copy of this size is begun."""
+        """Return how many bytes of archived log must be deleted to leave enough space free.
+
+        ``copy_bytes`` is the size of a copy of the state that is about to be written, if any.
+        """
         room_bytes = self.free_bytes + self.archive_bytes - copy_bytes
         allowed_bytes = min((room_bytes - ARCHIVE_SPARE_BYTES) // 2, room_bytes - self.wanted_bytes)
         return max(0, self.archive_bytes - max(0, allowed_bytes))
 
     def missing_bytes(self, copy_bytes: int, purpose: Purpose) -> int:
-        """How much is lacking for a copy, even without the archive. 0: it may begin."""
+        """Return how much more free space a copy of the state needs; 0 if it fits.
+
+        The archived log counts as free space, because it can be deleted to make room.
+        """
         kept_bytes = self.least_bytes if purpose is Purpose.SNAPSHOT else self.needed_bytes
         return max(0, copy_bytes + kept_bytes - self.free_bytes - self.archive_bytes)
 
@@ -125,40 +156,56 @@ class Disk(NamedTuple):
 
     @property
     def unsaved_bytes_max(self) -> float:
-        """With more unsaved rows a save is due, and with twice as many it is overdue."""
+        """The size of the unsaved rows above which a save must begin early.
+
+        Above twice this size, the node stops applying entries until the save is done.
+        """
         return SAVE_FREE_SHARE_MAX * self.free_bytes / SAVE_COPIES
 
     @property
     def entry_commands_max(self) -> int:
-        """How many commands may share an entry, between which no save can come.
+        """The most commands that one log entry may hold, given the free disk space.
 
-        Each may change a row of the largest size, as EXPIRE does.
+        No save can begin in the middle of an entry, so all rows that the entry changes must fit
+        into one save. Even a short command, such as EXPIRE, may change a row of the largest size.
         """
         return max(1, int(2 * self.unsaved_bytes_max) // STRING_BYTES_MAX)
 
     @property
     def rewrite_bytes_max(self) -> int:
-        """The size of the saved rows that one atomic write may change.
+        """The total size of the existing rows that one transaction, script or SWAPDB may change.
 
-        Their save must leave the reserve free, or other clients' writes would be refused meanwhile.
+        Saving these rows must leave the disk's reserve free. Otherwise the writes of other clients
+        would be refused during the save.
         """
         kept_bytes = self._reserve_bytes + self._claimed_bytes
         return max(0, self.free_bytes + self.archive_bytes - kept_bytes) // SAVE_COPIES
 
     @property
     def is_tight(self) -> bool:
-        """Whether changes of the present data could soon make a save due."""
+        """Whether the disk is so short of space that an early save may soon be needed.
+
+        That is so if little space is free, or if changing all existing rows would exceed
+        ``unsaved_bytes_max``.
+        """
         size_bytes = self.state_bytes + self.unsaved_bytes
         return self.free_bytes < DISK_WARNING_BYTES or size_bytes > self.unsaved_bytes_max
 
     @property
     def has_room_to_compact(self) -> bool:
-        """Whether the state file may collect changes, and be compacted by a copy later."""
+        """Whether the disk has room to compact the state file by writing a copy of it.
+
+        If not, the file is compacted in place after each save.
+        """
         free_bytes = self.free_bytes - self.granted_bytes
         return free_bytes >= max(_COMPACTION_COPIES * self.state_bytes, self.spare_bytes)
 
     @property
     def can_wait(self) -> bool:
-        """Whether a save, or a copy that holds it up, may pause. The log grows meanwhile."""
+        """Whether the disk has enough room to let a save, or a copy of the state, run slowly.
+
+        The log can't be shortened until the save is done, and no save can run during a copy. So the
+        log grows for as long as either takes.
+        """
         has_room = self.free_bytes >= self.spare_bytes + self.state_bytes + self._claimed_bytes
         return has_room and self.log_bytes <= PINNED_FACTOR * self.log_bytes_max

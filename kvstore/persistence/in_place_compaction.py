@@ -1,10 +1,11 @@
 """Compacts a state file in place, on a disk that has no space for a copy of it.
 
+Compacting merges the rows that saves have appended to the table ``change`` into the table ``key``.
 A transaction needs disk space for every page that it changes, even if it only deletes. So the work
 is done in steps, each a transaction that fits into a share of the free space.
 
-Rule: no step changes the state that the file holds. A crash or a full disk may end the work
-anywhere, and the next save goes on with it.
+Rule: no step changes the keys and values that a load of the file would return. So a crash or a full
+disk may interrupt the work anywhere, and it continues after the next save.
 
 ``StateDb`` calls this after a save, with its lock held.
 """
@@ -20,22 +21,26 @@ from typing import Final
 
 from kvstore.persistence import state_schema
 
-# A step may take this fraction of the free space. The log needs some too.
+# One transaction may take a quarter of the free disk space. The Raft log needs some space too.
 _FREE_SPACE_DIVISOR: Final = 4
-_STEP_BYTES_MAX: Final = 8 << 20  # a statement keeps the pages that it overwrites in memory
-# The first step assumes the highest cost of a row. Later ones go by the cost of the last.
+# This limits the memory of one step: sqlite keeps a copy of each page that a statement overwrites.
+_STEP_BYTES_MAX: Final = 8 << 20
+# The most and the least disk space that processing one row is assumed to take. The first step
+# assumes the most. Each later step is sized by the space that the step before it took.
 _ROW_COST_BYTES_MAX: Final = 32 << 10
 _ROW_COST_BYTES_MIN: Final = 512
 _STEP_GROWTH_MAX: Final = 4
-# To cut a page off the file's end, sqlite may move it, and change the page that points to it.
+# The disk space that it takes to shorten the file by one page of 4 KiB. sqlite may have to write
+# two pages for that: the last page, which it moves, and the page that points to it.
 _PAGE_COST_BYTES: Final = 8 << 10
-# sqlite frees a page only when it is two thirds empty. So rows are packed anew when less than this
-# share of those that were inserted is left.
+# sqlite frees a page only when it is two thirds empty, so scattered deletions free little space.
+# Therefore the rows are rewritten into full pages once less than this share of the rowids is in
+# use.
 _PACKED_SHARE_MIN: Final = 0.75
 
 
 class InPlaceCompaction:
-    """Merges a file's changes, and returns its unused space to the file system."""
+    """Merges the table ``change`` into ``key``, and gives unused pages back to the disk."""
 
     def __init__(
         self,
@@ -45,20 +50,26 @@ class InPlaceCompaction:
         transaction: Callable[[], AbstractContextManager[None]],
         checkpoint: Callable[[], int],
     ) -> None:
-        """The file shrinks only while the disk has less than ``wanted_bytes`` free.
+        """Prepare a compaction, which shrinks the file while less than ``wanted_bytes`` are free.
 
-        A ``transaction`` raises OSError if it does not fit. ``checkpoint`` empties the -wal, and
-        returns the size that it had.
+        ``transaction`` opens a transaction, which raises OSError if it does not fit on the disk.
+        ``checkpoint`` empties sqlite's write-ahead log (the -wal file), and returns the size that
+        it had.
         """
         self._connection = connection
         self._free_bytes = free_bytes
         self._wanted_bytes = wanted_bytes
         self._transaction = transaction
         self._checkpoint = checkpoint
-        self.can_shrink = self._number("PRAGMA auto_vacuum") > 0  # not a file of 0.9.0 or before
+        # Files that version 0.9.0 or earlier created lack auto_vacuum, so they can't shrink in
+        # place.
+        self.can_shrink = self._number("PRAGMA auto_vacuum") > 0
 
     def run(self) -> None:
-        """Empty the table ``change``, and shrink the file. Raises sqlite3.Error or OSError."""
+        """Merge the table ``change`` into ``key``, and shrink the file if space is short.
+
+        Raises sqlite3.Error or OSError.
+        """
         connection = self._connection
         self._release_free_pages()
         if state_schema.cleared_databases(connection):
@@ -77,12 +88,12 @@ class InPlaceCompaction:
     def _release_free_pages(self) -> None:
         while self._should_shrink() and self._number("PRAGMA freelist_count"):
             count = max(1, self._step_bytes() // _PAGE_COST_BYTES)
-            # ``execute`` would stop after the first page.
+            # With ``execute`` in place of ``executescript``, this PRAGMA would free only one page.
             self._connection.executescript(f"PRAGMA incremental_vacuum({count})")
             self._checkpoint()
 
     def _pack_rows(self, first: int, last: int) -> None:
-        """Move these rows to the table's end, where they fill their pages."""
+        """Insert these rows again, which packs them into full pages at the table's end."""
         self._connection.execute(
             "INSERT OR REPLACE INTO key SELECT * FROM key WHERE rowid BETWEEN ? AND ?",
             (first, last),
@@ -94,7 +105,11 @@ class InPlaceCompaction:
         step: Callable[[int, int], None],
         goes_on: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Call ``step`` with the first and last rowid of each slice of the table's present rows."""
+        """Call ``step(first, last)`` for consecutive ranges of rowids, each in its own transaction.
+
+        The ranges are sized to fit the free disk space. Rows that are added meanwhile are not
+        visited.
+        """
         first, end = self._rowid_range(table)
         count = self._step_bytes() // _ROW_COST_BYTES_MAX
         while first <= end and goes_on():

@@ -1,10 +1,11 @@
 """Reports how much of its saved state, or of a backup, a starting node has loaded.
 
-The node answers no client until it has loaded all keys. So it logs its progress, tells it to the members
-that ask on its peer port, and keeps it in the file ``load-progress`` of its data directory, where the
-manager reads it:
+The node answers no client until it has loaded all keys, so it reports its progress in three other
+ways. It logs the progress, it answers other members that ask on its peer port, and it keeps the
+file ``load-progress`` in its data directory up to date for the cluster manager. That file has one
+line with three numbers:
 
-    pid, keys loaded, keys in all
+    process id, keys loaded, total keys
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ LOG_INTERVAL_S: Final = 2.0
 def report_load_progress(
     directory: Path, clock: Clock, check_stop: Callable[[], None] = lambda: None
 ) -> Iterator[LoadProgress]:
-    """Provide the callback for a load, and remove the file afterwards. Disk errors are ignored.
+    """Yield a callback that records how many keys are loaded in the file ``load-progress``.
 
-    The callback calls ``check_stop``, which may raise an exception to end the load.
+    The file is removed when the ``with`` block ends, and disk errors are ignored. The callback also
+    calls ``check_stop``, which may raise an exception to end the load.
     """
     path = directory / FILE_NAME
     logged_s = clock.now_s()
@@ -45,7 +47,8 @@ def report_load_progress(
         nonlocal logged_s
         if loaded:
             check_stop()
-        # Overwritten in place, so that a reader never finds it empty. The line never gets shorter.
+        # Do not truncate the file, or a reader might find it empty. Overwriting leaves nothing of
+        # the old line, because the numbers only grow.
         with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(b"%d %d %d\n" % (os.getpid(), loaded, total))
         if clock.now_s() - logged_s >= LOG_INTERVAL_S:
@@ -58,8 +61,8 @@ def report_load_progress(
         with suppress(OSError):
             path.unlink()
 
-    remove()  # that of a process that was killed
-    report(0, 1)  # the first keys may take a while
+    remove()  # a process that was killed may have left its file behind
+    report(0, 1)  # report 0 % at once, because loading the first keys may take a while
     try:
         yield report
     finally:
@@ -76,25 +79,31 @@ def read_load_progress(directory: Path, pid: int) -> float | None:
 
 
 def own_load_step(directory: Path) -> StepProgress | None:
-    """The progress of this process, as STATUS reports it; None if it is not loading."""
+    """Return this process's progress in loading its keys, for STATUS; None if not loading."""
     share = read_load_progress(directory, os.getpid())
     return None if share is None else StepProgress(Step.LOADING, share)
 
 
 def own_loading_text(directory: Path) -> str:
-    """Why this process is not ready while it loads its state, and just after that."""
+    """Return the text by which the HTTP port says that this node is still loading its keys."""
     return f"this node {loading_text(read_load_progress(directory, os.getpid()) or 0.0)}"
 
 
 def loading_reply(directory: Path, member_id: str, request: bytes) -> bytes:
-    """The reply of this process to any admin request while it loads its state."""
+    """Return the error with which a node answers all admin requests while it loads its keys.
+
+    The reply includes the share of the keys that is loaded, which ``share_in_reply`` reads.
+    """
     error = {"status": "ERROR", "code": NoPrimaryError.code, "message": "it is loading its data"}
     share = read_load_progress(directory, os.getpid()) or 0.0
     return encode_line(error | {"loading": {member_id: share}})
 
 
 def share_in_reply(reply: Mapping[str, object], member_id: str) -> float | None:
-    """The share of its keys that this member has loaded; None unless it sent a ``loading_reply``."""
+    """Return the share of its keys that a member has loaded, according to its ``reply``.
+
+    Returns None unless the reply is a ``loading_reply`` of that member.
+    """
     shares = reply.get("loading")
     share = shares.get(member_id) if isinstance(shares, dict) else None
     return share if isinstance(share, float) else None

@@ -1,15 +1,15 @@
-"""Converts a saved state to an RDB file, for the full sync of Redis replicas.
+"""Converts a saved state to an RDB file, for SAVE and for the full sync of Redis replicas.
 
-A separate low-priority process does it, while the node keeps serving. It streams the rows, and
-the blocks of large values. Only a hash with fields that expire, and a stream's consumer groups, are
-in memory whole.
+A separate low-priority process does the conversion, while the node keeps serving. It reads one key
+at a time, and large values piece by piece. Only a hash with fields that expire, and a stream's
+consumer groups, have to fit into memory whole. The file's layout is:
 
     header | function libraries | for each database its number, and for each key: expiry, type, key,
     value | end, no checksum
 
-Redis 7.0 and later read the file, unless a hash field has an expiry. Then the ``Dialect`` decides:
-the file is for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that only this store
-reads (``kvstore/data/rdb/file_format.py``).
+Redis 7.0 and later can read the file. But Redis 7.0 has no expiry of hash fields, so if a field has
+one, the ``Dialect`` decides how it is written: in the format of Redis 7.4, in that of Valkey 9, or
+in auxiliary fields that only this store reads (``kvstore/data/rdb/file_format.py``).
 """
 
 from __future__ import annotations
@@ -63,14 +63,16 @@ _URGENT: Final = "urgent"
 
 
 class Dialect(StrEnum):
-    """The RDB variant to write. They differ only in the expiry of hash fields."""
+    """The RDB variant to write. The variants differ only in how they store hash fields' expiry."""
 
-    REDIS_7_0 = "redis-7.0"  # has it in auxiliary fields, which Redis and Valkey skip
+    # Stores the expiry of hash fields in auxiliary fields, which Redis and Valkey skip.
+    REDIS_7_0 = "redis-7.0"
     REDIS_7_4 = "redis-7.4"
     VALKEY_9 = "valkey-9"
 
 
-# How a file begins, and how it does if it has fields that expire. All have the same length.
+# The first bytes of an RDB file. If a hash field turns out to have an expiry, the default header is
+# overwritten with the one in _EXPIRY_HEADERS, so all headers must have the same length.
 _DEFAULT_HEADER: Final = MAGIC + b"%03d" % VERSION
 _EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b"VALKEY080"}
 
@@ -81,18 +83,22 @@ def start_rdb_writer(
     dialect: Dialect = Dialect.REDIS_7_0,
     is_urgent: bool = False,
 ) -> subprocess.Popen[bytes]:
-    """Start a process that writes the keys of a saved state to ``path``.
+    """Start a process that writes the keys of ``snapshot`` to the RDB file ``path``.
 
-    The file exists once the process has exited with 0; otherwise stderr says why. Meanwhile there
-    are two files beside it: a copy of the state, and the partial output. The snapshot may be closed
-    at once. Unless it ``is_urgent``, the process has a low priority. Raises OSError.
+    The file exists once the process has exited with 0; otherwise its stderr says why. While it
+    runs, it keeps two temporary files beside ``path``: a copy of the state, and the partial output.
+    The caller may close ``snapshot`` as soon as this returns. The process has a low priority unless
+    ``is_urgent`` is set. Raises OSError.
     """
     about = str(path.absolute()), str(os.getpid()), dialect, *[_URGENT] * is_urgent
     return start_module("kvstore.persistence.rdb_writer", about, stdin=snapshot.fileno())
 
 
 def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
-    """Write the keys of a database that no node uses. Raises StateDbError or OSError."""
+    """Write the keys of the state file ``state`` to ``file``, in the RDB format.
+
+    No node may be using the state file. Raises StateDbError or OSError.
+    """
     with (
         state_schema.translate_sqlite_errors(state, state_schema.DAMAGED_COPY_ADVICE),
         closing(state_schema.connect(state, "mode=ro&immutable=1")) as connection,
@@ -101,7 +107,8 @@ def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0)
         saved = _RecordEncoder(connection, state, dialect)
         file.write(_DEFAULT_HEADER)
         databases = state_schema.key_rows(connection)
-        for name, _, _, text in databases.get(SYSTEM_TABLE, ()):  # the system keys
+        # Function libraries are stored in a system key, a replicated value outside all databases.
+        for name, _, _, text in databases.get(SYSTEM_TABLE, ()):
             if name == LIBRARIES:
                 assert isinstance(text, bytes)
                 file.write(libraries_to_rdb_records(decode_libraries(text)))
@@ -117,10 +124,14 @@ def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0)
 
 
 class _RecordEncoder:
-    """Encodes a saved state's rows as RDB records, as of its last entry's time."""
+    """Encodes the keys of a saved state as RDB records.
+
+    Whether a key has expired is judged by the time of the state's last log entry, not by the clock.
+    """
 
     def __init__(self, connection: sqlite3.Connection, path: Path, dialect: Dialect) -> None:
-        self.has_field_expiry = False  # in one of the records so far
+        # Whether a hash was written in a format with field expiry, which needs a newer RDB header.
+        self.has_field_expiry = False
         self._dialect = dialect
         header = state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
         connection.text_factory = state_schema.VALUES_AS_TEXT
@@ -136,7 +147,7 @@ class _RecordEncoder:
         return Keyspace(self._context, number, Databases(self._new_database), self._blocks)
 
     def record(self, row: KeyRow) -> Iterable[bytes | memoryview]:
-        """The RDB record of a key, in pieces; empty if the key has expired."""
+        """Return the RDB record of a key, in pieces. It is empty if the key has expired."""
         key, _, number, value = row
         expiry, key_expiry = b"", ExpiryTime(number)
         if key_expiry:
@@ -163,12 +174,13 @@ class _RecordEncoder:
 
 
 class _SavedBlocks(Blocks):
-    """The blocks of a saved state, read-only. Each is read from the database when it is needed."""
+    """Reads the blocks (the pieces of large values) from a state file, each when it is needed."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         super().__init__(BLOCK_TABLE)
         self._connection = connection
-        self.directories: dict[bytes, BlockDirectory] = {}  # a cache, by pointer
+        # Caches the list of each large value's blocks, by the pointer that refers to the value.
+        self.directories: dict[bytes, BlockDirectory] = {}
 
     def _between(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         for key, _, _, block in state_schema.rows_between(
@@ -195,7 +207,10 @@ class _SavedBlocks(Blocks):
 
 
 def _copy(source: int, path: Path) -> None:
-    """Give the saved state a name again, which sqlite needs."""
+    """Copy the open file ``source`` to ``path``.
+
+    A snapshot's file is already unlinked, and sqlite can open a database only by its name.
+    """
     with create_owner_only_file(path) as file:
         at = 0
         while data := os.pread(source, _BUFFER_BYTES, at):
@@ -203,9 +218,10 @@ def _copy(source: int, path: Path) -> None:
 
 
 def main() -> None:
-    """Write the state that is open as stdin to the file that the first argument names."""
+    """Convert the snapshot on stdin to an RDB file, whose path is the first argument."""
     path = Path(sys.argv[1])
-    # An upgrade replaces this file under a running node, and before 0.7.0 nodes named no dialect.
+    # The dialect may be missing. After an upgrade, a node that still runs the old version starts
+    # this new module, and versions before 0.7.0 pass no dialect.
     dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:

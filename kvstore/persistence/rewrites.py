@@ -1,12 +1,14 @@
-"""The refusal of an atomic write that changes more rows than the disk can save.
+"""Refuses a transaction, script or SWAPDB that would change more data than the disk can save.
 
-A save writes each changed row anew, even if only its expiry or its database has changed. Between
-single commands a save can come early. Within SWAPDB, a transaction or a script it can't, and a save
-that never fits would keep the space of deleted keys for ever.
+A save writes each changed key with its whole value, even if only its expiry or its database has
+changed. So a short command can make the next save very large. Between single commands, the node can
+save early. In the middle of an atomic write it can't, and the save after it might never fit on the
+disk. Then even deleting keys would free no space, because only a successful save does that.
 
-The blocks of large collections do not count: most commands on many of them are deletions.
+The blocks in which large collections are stored are not counted, because most commands that touch
+many blocks delete them.
 
-Any thread. Without the store lock, the sizes are those of about this moment.
+Any thread may call these functions. Without the store lock, the sizes are approximate.
 """
 
 from __future__ import annotations
@@ -30,9 +32,12 @@ _DELETIONS: Final = frozenset(("DEL", "DELETE", "UNLINK", "GETDEL", "DELEX", "DE
 def rewrite_error(
     store: KeyValueStore, disk: Disk, commands: Iterable[tuple[int, Argv]]
 ) -> NoSpaceError | None:
-    """The error for these commands, each with its database, if no save could follow them."""
+    """Return an error if the disk could not save all that these commands change; otherwise None.
+
+    ``commands`` are the (database number, arguments) pairs of one atomic write.
+    """
     if disk.state_bytes + disk.unsaved_bytes <= disk.rewrite_bytes_max:
-        return None  # the common case: all data would fit
+        return None  # the common case: the save would fit even if every key changed
     size_bytes = _rewritten_bytes({keys.number: keys for keys in store.databases}, commands)
     if size_bytes <= max(disk.rewrite_bytes_max, 2 * disk.unsaved_bytes_max):
         return None
@@ -43,7 +48,7 @@ def rewrite_error(
 
 
 def is_swap(spec: CommandSpec, argv: Argv) -> bool:
-    """Whether an admitted command is SWAPDB, perhaps in a session."""
+    """Whether the command is SWAPDB, either by itself or wrapped in a SESSION command."""
     is_candidate = spec.name in ("SWAPDB", "SESSION")
     return is_candidate and registry.unwrap_session(argv)[0].upper() == b"SWAPDB"
 

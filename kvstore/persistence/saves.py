@@ -1,9 +1,11 @@
-"""``Saves``: when a node saves its state early, and when entries wait for a save.
+"""``Saves``: decides when a node saves its state early, and when log entries wait for a save.
 
-Raft saves by the size of the log. Memory and disk add their reasons here: the names of unsaved rows
-and the old values that a save holds take memory, and the rows need room on the disk.
+Raft asks for a save when the log has grown large. This module asks earlier if memory or disk space
+runs short: the list of changed rows takes memory, and writing those rows will take disk space. It
+also slows down the applying of entries when a running save falls behind, because the store keeps
+the old value of each row that changes before the save has written it.
 
-One thread at a time saves. Any thread may ask.
+Only one thread saves at a time. Any thread may read the properties.
 """
 
 from __future__ import annotations
@@ -19,31 +21,40 @@ from kvstore.persistence.data_disk import DataDisk
 from kvstore.state.store import Flush, KeyValueStore
 from raft.core.entries import Entry
 
-DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if it was deleted
-# Entries are applied at this rate while a save holds too many old values. They never stop: writes
-# would time out.
+# The estimated memory for tracking one changed row until it is saved: its entry in the set of
+# changed rows and, if the row was deleted, its key.
+DIRTY_ROW_BYTES: Final = 100
+# While a running save keeps too many overwritten values in memory, log entries are applied at only
+# this rate. Applying never stops altogether for this reason, because writes would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
-THROTTLE_S_MAX: Final = 0.5  # for one call of ``throttle``
-# A save pauses for clients only while it has saved this many rows for each that has changed since
-# it began.
+THROTTLE_S_MAX: Final = 0.5  # the longest that ``throttle`` waits for each of its two conditions
+# A save pauses in favor of clients only while it is well ahead of them: it must have written this
+# many rows for each row that clients have changed since it began.
 LEAD_FACTOR: Final = 2
-# A save that has failed is repeated once the data has shrunk to this share, and entries wait for it.
-# Only a save frees the space of deleted keys, and with the writes that follow them it might never fit.
+# A failed save is retried as soon as deletions have shrunk the data to this share of its size at
+# the failure. Log entries wait for that retry. Only a save frees the disk space of deleted keys,
+# and if new writes were applied first, the save might never fit.
 RETRY_SHARE: Final = 7 / 8
 
 
 class Saves:
-    """The save in progress, and the need for the next."""
+    """Tracks the running save of the state, and decides whether the next one must begin early."""
 
     def __init__(
         self, store: Callable[[], KeyValueStore], disk: DataDisk, background: BackgroundWork
     ) -> None:
-        """``store`` returns the current store."""
+        """``store`` is a function, because installing a snapshot replaces the node's store."""
         self._store, self._disk, self._background = store, disk, background
-        self.memory_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
-        self._flush: Flush | None = None  # of the save in progress
-        self._bytes_at_failure: int | None = None  # of the data; None if the last save succeeded
-        self._progress = threading.Condition()  # notified when that save has freed old values
+        # The memory limit for the list of changed rows, and separately for the old values that a
+        # running save keeps. See ``memory_budget.save_bytes_max``.
+        self.memory_bytes_max = sys.maxsize
+        self._flush: Flush | None = None  # the rows that the running save writes; None if none runs
+        # The size of the data in memory when the last save began, if that save failed; otherwise
+        # None.
+        self._bytes_at_failure: int | None = None
+        # Notified when the running save has written more rows, and so freed their old values, or
+        # ends.
+        self._progress = threading.Condition()
 
     # ---- The thread that saves ----
 
@@ -51,7 +62,10 @@ class Saves:
         self._flush = flush
 
     def pace(self, slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
-        """Yield the rows of the save, with pauses while it is well ahead of the writes."""
+        """Yield a save's ``slices`` of rows, and sleep between them to leave time for clients.
+
+        The save sleeps only while it writes rows much faster than clients change them.
+        """
         saved_count = 0
 
         def can_wait() -> bool:
@@ -65,11 +79,19 @@ class Saves:
             cycle.pause_if_due()
 
     def pace_copy(self) -> Callable[[], None]:
-        """Return the function that pauses this thread's copy of the state file, which holds up saves."""
+        """Return a function that slows down a copy of the state file, to leave time for clients.
+
+        The copying thread calls it often. No save can run during the copy, so the function does not
+        sleep while a save is urgent.
+        """
         return DutyCycle(self._background, self._can_wait).pause_if_due
 
     def on_ended(self, bytes_at_failure: int | None = None) -> None:
-        """The save is over, or the store was replaced. A failure has the size of the data."""
+        """Record that the save has ended, or that a snapshot has replaced the store.
+
+        If the save has failed, ``bytes_at_failure`` is the size of the data in memory when it
+        began.
+        """
         self._flush, self._bytes_at_failure = None, bytes_at_failure
         self._notify()
 
@@ -84,13 +106,16 @@ class Saves:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the save in progress holds too many values that were overwritten or deleted."""
+        """Whether the running save keeps too many old values in memory.
+
+        The store keeps the old value of each row that changes before the save has written it.
+        """
         flush = self._flush
         return flush is not None and sum(t.copied_bytes for t in flush.keys) > self.memory_bytes_max
 
     @property
     def is_due(self) -> bool:
-        """Whether memory or disk want a save, however short the log is."""
+        """Whether the unsaved rows need so much memory or disk that a save should begin now."""
         names_bytes = self._store().dirty_count * DIRTY_ROW_BYTES
         return names_bytes > self.memory_bytes_max or (
             self._disk.is_tight and self._outgrows_disk(1)
@@ -98,13 +123,13 @@ class Saves:
 
     @property
     def is_retry_due(self) -> bool:
-        """Whether a save has failed, and enough was deleted since to try again."""
+        """Whether the last save failed, and enough data was deleted since to try again."""
         size_bytes = self._bytes_at_failure
         return size_bytes is not None and self._store().memory_bytes < RETRY_SHARE * size_bytes
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the next save might not fit on the disk if more were applied first."""
+        """Whether log entries must wait, or else the next save might not fit on the disk."""
         if self._bytes_at_failure is not None:
             return self.is_retry_due
         return self._disk.is_tight and self._outgrows_disk(2)
@@ -113,7 +138,10 @@ class Saves:
         return self._store().unsaved_bytes > factor * self._disk.last.unsaved_bytes_max
 
     def until_overdue(self, entries: Sequence[Entry]) -> Iterator[Entry]:
-        """Yield entries to apply while the next save fits."""
+        """Yield ``entries`` to be applied, but stop as soon as the rest must wait for a save.
+
+        At least one entry is yielded.
+        """
         for entry in entries:
             yield entry
             if self.is_overdue:

@@ -1,8 +1,8 @@
 """Snapshots: a saved state as a byte stream, for other nodes and for backups.
 
-A snapshot is a copy of the database, followed by a trailer:
-
-    trailer         magic, format version, bytes of the database (big-endian), their BLAKE2b
+A snapshot is a compacted copy of the sqlite state file, followed by a trailer. The trailer holds a
+magic number, the format version, the size of the database, and the BLAKE2b checksum of the
+database. Its numbers are big-endian.
 """
 
 from __future__ import annotations
@@ -37,20 +37,26 @@ from raft.storage.large_files import (
 from raft.util.libc import write_back
 
 _COPY_BYTES: Final = 1 << 20
-_SIGNAL_CHECK_STEPS: Final = 100_000  # of sqlite's virtual machine
+# During a copy, signal handlers get to run after this many steps of sqlite's virtual machine.
+_SIGNAL_CHECK_STEPS: Final = 100_000
 
 
 def failpoint(name: str) -> None:
-    """Marks a step at which the process may die without any loss. Tests let it die there."""
+    """Do nothing. Tests replace this function to crash the process at the point called ``name``.
+
+    A crash at any such point must lose no data.
+    """
 
 
-_TRAILER = struct.Struct(">4sIQ16s")  # magic, format version, bytes before it, BLAKE2b of those
+# A snapshot's trailer: magic number, format version, size of the database, and its BLAKE2b
+# checksum.
+_TRAILER = struct.Struct(">4sIQ16s")
 _TRAILER_MAGIC: Final = b"KVSS"
 _NO_STATE: Final = "it holds no state of this store, or was cut short"
 
 
 def _digest(fd: int, size_bytes: int, pause: Callable[[], None] | None = None) -> bytes:
-    """BLAKE2b of the first ``size_bytes`` of a file."""
+    """Return the BLAKE2b checksum of the first ``size_bytes`` of a file."""
     digest = blake2b(digest_size=16)
     offset = 0
     while data := os.pread(fd, min(_COPY_BYTES, size_bytes - offset), offset):
@@ -99,20 +105,23 @@ def read_header(path: Path) -> StateHeader:
 
 
 def read_system_version(path: Path, name: bytes) -> int:
-    """The revision that set a system key in a backup; 0 if it is not set. Raises StateDbError."""
+    """Return the revision at which the system key ``name`` was last set in a backup; 0 if unset.
+
+    A system key is a replicated value outside all databases. Raises StateDbError.
+    """
     with _open_read_only(path) as connection:
-        # A backup is compacted, so it has no changes.
+        # A backup is compacted: its table ``change`` is empty, so only ``key`` has to be searched.
         query = "SELECT version FROM key WHERE database = ? AND key = ?"
         row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
         return int(row[0]) if row else 0
 
 
 def read_backup_header(path: Path) -> StateHeader | None:
-    """The header of a backup; None if the file is something else, which its first bytes tell.
+    """Return the header of a backup, or None if the file does not begin like a backup.
 
-    Raises StateDbError if the backup can't be used, or OSError.
+    Raises StateDbError if it is a backup but can't be used, or OSError.
     """
-    if not path.is_file():  # a pipe could keep its reader waiting for ever
+    if not path.is_file():  # opening a named pipe could block for ever
         return None
     with path.open("rb") as file:
         if not state_schema.has_state_db_magic(file.read(state_schema.FILE_HEADER_BYTES)):
@@ -124,7 +133,10 @@ def read_backup_header(path: Path) -> StateHeader | None:
 
 
 def check_backup_is_complete(path: Path) -> None:
-    """Check only a backup's trailer, which has its format and size. Raises StateDbError or OSError."""
+    """Check that a backup is not truncated and has a known format, by reading only its trailer.
+
+    Raises StateDbError or OSError.
+    """
     with path.open("rb") as file:
         _check_trailer(file.fileno(), path, reads_data=False)
 
@@ -149,14 +161,17 @@ def verify_backup_checksum(path: Path) -> None:
 
 
 class StateCopy(NamedTuple):
-    """A copy of a node's state for another process to make: see ``StateDb.pause_saves``."""
+    """Instructions for a child process to copy the state file, while the node does not save.
+
+    ``StateDb.pause_saves`` creates them.
+    """
 
     source: Path
-    target: Path  # the node removes this name
+    target: Path  # the node unlinks this file when it resumes saving; the child keeps it open
     cache_bytes: int
 
     def write(self) -> tuple[StateHeader, int]:
-        """Write the compacted copy, and return its header and the open file.
+        """Write a compacted copy to ``target``, and return its header and file descriptor.
 
         Raises OSError or StateDbError.
         """
@@ -165,7 +180,8 @@ class StateCopy(NamedTuple):
             closing(state_schema.connect(self.source, "mode=ro&immutable=1")) as connection,
             written_back_in_steps(self.target),
         ):
-            # Signal handlers run only in Python code, and one statement may take a minute.
+            # Python runs signal handlers only while it executes Python code, and one SQL statement
+            # may take a minute. This empty callback gives them a chance to run meanwhile.
             connection.set_progress_handler(lambda: 0, _SIGNAL_CHECK_STEPS)
             state_schema.write_compacted_copy(connection, self.target, self.cache_bytes)
         header, fd = read_header(self.target), os.open(self.target, os.O_RDWR)
@@ -174,19 +190,21 @@ class StateCopy(NamedTuple):
 
 
 class SnapshotReader:
-    """A saved state as bytes, which no later save changes. Any thread may read it."""
+    """Reads a snapshot: a copy of the saved state that later saves do not change. Thread-safe."""
 
     def __init__(
         self, header: StateHeader, fd: int, pause: Callable[[], None] | None = None
     ) -> None:
-        """Takes ownership of ``fd``, an open database, and appends the trailer to it.
+        """Take ownership of ``fd``, a copy of the state file, and append the checksum trailer.
 
-        ``pause`` is called often meanwhile, and by ``chunks``. It may sleep.
+        ``pause`` is called often while the checksum is computed, and later by ``chunks``. It may
+        sleep, to leave time for clients.
         """
         self._pause = pause
         self.header = header
         self.index = header.applied_index
-        # Guards _fd: once it is closed, its number may stand for another file.
+        # Guards ``_fd``, so that no thread reads from it after ``close``. By then the same
+        # descriptor number may belong to another file.
         self._lock = threading.Lock()
         self._fd = fd
         database_bytes = os.fstat(fd).st_size
@@ -198,12 +216,15 @@ class SnapshotReader:
         self.size_bytes = database_bytes + len(trailer)
 
     def read(self, offset: int, bytes_max: int) -> bytes:
-        """Bytes from ``offset`` on; none at the end. Raises OSError, also after ``close``."""
+        """Return up to ``bytes_max`` bytes from ``offset`` on; b"" at the end of the snapshot.
+
+        Raises OSError, also after ``close``.
+        """
         with self._lock:
             return os.pread(self._fd, bytes_max, offset)
 
     def fileno(self) -> int:
-        """The open file, to hand it to another process. Raises OSError after ``close``."""
+        """Return the file descriptor, for a child process. Raises OSError after ``close``."""
         with self._lock:
             if self._fd < 0:
                 raise OSError(errno.EBADF, "the snapshot was closed")
@@ -219,7 +240,7 @@ class SnapshotReader:
                 self._pause()
 
     def close(self) -> None:
-        """Free the space on the disk."""
+        """Close the snapshot's file. It is already unlinked, so this frees its disk space."""
         with self._lock:
             fd, self._fd = self._fd, -1
         if fd >= 0:
@@ -227,7 +248,11 @@ class SnapshotReader:
 
 
 class SnapshotWriter:
-    """An incoming snapshot: ``write`` all of it, ``finish``, ``load``, ``install``, then ``abort``."""
+    """Receives a snapshot into a file, checks it, and makes it the saved state.
+
+    Call ``write`` for all its bytes, then ``finish``, ``load`` and ``install``. Always call
+    ``abort`` at the end, even after a success, to clean up.
+    """
 
     def __init__(
         self,
@@ -238,7 +263,10 @@ class SnapshotWriter:
         writes_back: bool,
         cache_bytes: int,
     ) -> None:
-        """``sync`` gets a file descriptor. ``replace`` makes a synced file the saved state.
+        """Create the file ``path`` for the incoming snapshot.
+
+        ``sync`` syncs a file descriptor to the disk. ``replace`` makes a synced file the saved
+        state.
 
         With ``writes_back``, the bytes go to the disk as they arrive. Otherwise the one sync at the
         end would have to write them all, and would hold up the log's syncs meanwhile.
@@ -256,15 +284,15 @@ class SnapshotWriter:
         self.received_bytes += len(data)
 
     def write_file(self, file: BinaryIO) -> None:
-        """Add all that is in another file."""
+        """Append the whole content of ``file`` to the snapshot."""
         while data := file.read(_COPY_BYTES):
             self.write(data)
 
     def finish(self) -> StateHeader:
-        """Check the checksum of what was received, sync it, and return its header.
+        """Verify the received snapshot's checksum, sync the file, and return the state's header.
 
-        The checksum finds damage that happened on the way. Only ``load`` or ``verify`` finds damage
-        that the sender's own file had. Raises StateDbError or OSError.
+        The checksum finds only damage that happened in transit. If the sender's own file was
+        damaged, ``load`` or ``verify`` finds that. Raises StateDbError or OSError.
         """
         with self._file as file, self._path.open("rb") as received:
             failpoint("snapshot-received")
@@ -276,7 +304,10 @@ class SnapshotWriter:
         return header
 
     def verify(self, progress: LoadProgress | None = None) -> None:
-        """Raise StateDbError if ``load`` would, but with little memory. Raises OSError too."""
+        """Check the received state as thoroughly as ``load`` does, but without keeping its keys.
+
+        Raises StateDbError if it is damaged, or OSError.
+        """
         with _open_read_only(self._path) as connection:
             state_schema.verify(connection, self._path, state_schema.DAMAGED_COPY_ADVICE, progress)
 
@@ -291,12 +322,13 @@ class SnapshotWriter:
         return store
 
     def install(self) -> None:
-        """Replace the saved state by the one that ``load`` has checked. Raises OSError."""
+        """Make the received snapshot the saved state. Call ``load`` first. Raises OSError."""
         self._replace(self._path)
 
     def abort(self) -> None:
-        """Remove what is left. Does nothing to a state that was installed."""
-        with suppress(OSError):  # Closing tries once more to write what a full disk has refused.
+        """Close and delete the received file. After ``install``, nothing is left to delete."""
+        # Closing flushes the buffer, which fails again if a write has failed on a full disk.
+        with suppress(OSError):
             self._file.close()
         with freed_in_steps(self._path):
             self._path.unlink(missing_ok=True)

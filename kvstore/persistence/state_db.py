@@ -1,24 +1,23 @@
-"""The state on disk: one sqlite database for each member.
+"""``StateDb``: manages a node's state file, the sqlite database ``state.db``.
 
-Rule 1: one transaction holds the rows that changed, their index in the log, the membership and the
-state's hash. A crash leaves the state of one index or of another, nothing between.
-Rule 2: when ``save`` or ``load`` returns, the state is synced in ``state.db`` itself. Only then may
-the log behind it be dropped. ``state.db-wal`` holds nothing but an unfinished transaction.
+Rule 1: a save is one transaction, with the changed rows, the last applied log index, the membership
+and the state's hash. So after a crash the file has either the old state or the new one.
+Rule 2: when ``save`` or ``load`` returns, the whole state is synced in ``state.db`` itself, and
+nothing is left in sqlite's write-ahead log, ``state.db-wal``. Only then may Raft delete the log
+entries that the state includes.
 Rule 3: no disk and no peer is trusted. The hash of every loaded state is recomputed. If it differs
 from the saved one, the state is refused, with a message that says what to do.
-Rule 4: ``state.db`` is created and replaced whole, by renaming a file that is complete and synced.
+Rule 4: ``state.db`` is created or replaced only by renaming a file that is complete and synced.
 
-The files in a member's data directory, beside the log:
+The files in a node's data directory, beside the log:
 
-    state.db        sqlite: the header, the cluster level, rows for keys and sessions, changes of keys,
-                    chunks of long commands
-    new.db          the same, while it is created or compacted
+    state.db        the saved state; ``state_schema.py`` has its tables
+    new.db          the next ``state.db``, while it is created or compacted
     incoming.db     a snapshot that is being received
-    outgoing.db     a snapshot in progress; it is unlinked once complete, and read while open
+    outgoing.db     a snapshot that is being written; it is then unlinked, and read while still open
 
-One thread at a time works with the database, and the others wait. ``state-flusher`` saves; it also
-opens snapshots for followers and installs those that arrive. docs/adr/0003 explains the choice of
-sqlite.
+One thread at a time works with the database, and the others wait. The thread ``state-flusher``
+saves, opens snapshots for followers, and installs the snapshots that arrive.
 """
 
 from __future__ import annotations
@@ -48,61 +47,75 @@ from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps, written_b
 from raft.util.clock import REAL_CLOCK
 from raft.util.libc import write_back
 
-# A state file is compacted when changes have made it this many times larger, and larger than this.
+# The state file is compacted when it has grown to this many times its size after the last
+# compaction, provided that it is larger than _COMPACT_BYTES_MIN.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
-_OVERDUE_FACTOR: Final = 2.0  # from here on it does not wait for another node's compaction
-# sqlite's cache for work that needs few pages twice. A larger one would only cost page faults.
+# While another node is compacting its state file, this factor replaces _COMPACT_FACTOR. So nodes
+# take turns, unless this node's file has doubled in size.
+_OVERDUE_FACTOR: Final = 2.0
+# The size of sqlite's page cache for work that rarely reads a page twice, such as appending rows. A
+# larger cache would not help there, and would cost page faults.
 _SMALL_CACHE_BYTES: Final = 2 << 20
-# A transaction's cache is at most this fraction of the free space, which its commit then needs.
+# During a transaction, sqlite's page cache is limited to the free disk space divided by this
+# number, because the commit has to write all cached pages to the disk.
 _CACHE_FREE_SPACE_DIVISOR: Final = 16
-# A snapshot's cache is at most this fraction of the state, so that a backup adds little memory.
+# While a snapshot or backup is written, sqlite's page cache is limited to the state's size divided
+# by this number, so that the copy adds little memory.
 _SNAPSHOT_CACHE_SHARE: Final = 16
-# A copy may pause after this many steps of sqlite's virtual machine, which take about a millisecond.
+# While the state file is copied, the ``pause`` callback is called after this many steps of sqlite's
+# virtual machine, which is about every millisecond.
 _PAUSE_CHECK_STEPS: Final = 2000
-# A compacted file is written to the disk in steps of this size. Clients wait for the log, whose
-# syncs come in between: with steps of 256 KiB they take twice as long, and with 1 MiB four times.
+# A compacted file is flushed to the disk in steps of this size, so that the Raft log's syncs, which
+# clients wait for, can come in between. With steps of 256 KiB those syncs take twice as long, and
+# with 1 MiB four times as long.
 _COMPACTION_STEP_BYTES: Final = 64 << 10
 
 
 class StateDb:
-    """The saved state of one member. It is created if there is none."""
+    """A node's state file: saves the state, loads it, and copies it for snapshots."""
 
     def __init__(
         self, directory: Path, *, fsync: bool = True, cache_bytes: int = CACHE_BYTES_MAX
     ) -> None:
-        """``directory`` must exist, and its log be open: that keeps other processes away.
+        """Open ``state.db`` in ``directory``, and create the file if it is missing.
 
-        ``fsync=False`` waits for no disk. At most ``cache_bytes`` of the file stay in memory. Raises
-        StateDbError or OSError.
+        The directory must exist. The caller must already have opened the Raft log in it, because
+        the log's lock keeps other processes out. With ``fsync=False``, the file's content is never
+        synced. ``cache_bytes`` limits sqlite's page cache. Raises StateDbError or OSError.
         """
         self._directory = directory
         self._path = directory / "state.db"
         self._fsync = fsync
-        self.cache_bytes = cache_bytes  # a new value counts from the next save on
-        self.used_bytes = 0  # of the file, without the pages that are free
-        self._compacted_bytes = 0  # the same without the changes
-        # This is set only while a save moves its rows from the -wal into the file.
+        self.cache_bytes = cache_bytes  # if it is changed, that takes effect at the next save
+        self.used_bytes = 0  # the size of the state file without its free pages
+        self._compacted_bytes = 0  # an estimate of ``used_bytes`` without the table ``change``
+        # The file's size before the current save's checkpoint, which moves the saved rows from
+        # sqlite's -wal file into it. None at all other times.
         self._file_bytes_before_save: int | None = None
         self._wal_path = _wal_of(self._path)
-        # The keys that a restore has loaded in order to check them. ``load`` returns them instead of
-        # reading the same rows again.
+        # After a restore from a backup, this is the store that was loaded to check the backup.
+        # ``load`` returns it instead of reading the same rows again.
         self.restored_store: KeyValueStore | None = None
         self.disk = DataDisk(directory, self._add_to_measurement)
-        self.compactions = Compactions(REAL_CLOCK)  # a node sets its own
+        self.compactions = Compactions(REAL_CLOCK)  # ``StoreMachine`` replaces it, to use its clock
         self._synchronous = f"PRAGMA synchronous = {'NORMAL' if fsync else 'OFF'}"
-        # Guards the connection. It is held for seconds, while the disk works. ``save`` also takes
-        # the store's lock meanwhile, to get rows. So a thread that holds the store's lock may call
-        # this class only while no save can run, as during the installation of a snapshot.
+        # Guards the connection, and may be held for seconds during disk I/O. ``save`` takes the
+        # store's lock while it holds this one. So, to avoid a deadlock, a thread that holds the
+        # store's lock may call this class only while no save can run, as during the installation of
+        # a snapshot.
         self._lock = threading.Lock()
         self._opened_directory = DirectorySyncHandle(directory)
         for name in ("new.db", "incoming.db", "outgoing.db"):
             _remove(directory / name)
         if not self._path.exists():
             self._create()
-        self._sync_directory()  # a crash may have come just before the last sync
+        # An earlier process may have crashed after renaming ``state.db`` into place, but before
+        # syncing the directory.
+        self._sync_directory()
         self._connection: sqlite3.Connection
-        # False: no file could be opened when the state was replaced, so the next use tries again.
+        # False if reopening the file has failed after it was replaced. The next use then tries
+        # again.
         self._is_open = False
         with state_schema.translate_sqlite_errors(self._path):
             self._open()
@@ -110,18 +123,19 @@ class StateDb:
 
     @staticmethod
     def remove(directory: Path) -> None:
-        """Delete the saved state of a directory, which must not be open. Raises OSError."""
+        """Delete the state file in ``directory``. The file must not be open. Raises OSError."""
         _remove(directory / "state.db")
 
     # ---- Any thread; one works, the others wait ----
 
     def load(self, progress: LoadProgress | None = None) -> tuple[StateHeader, KeyValueStore]:
-        """The state as it was last saved; in a new directory, the state before the first entry.
+        """Load the last saved state. In a new directory, that is the empty state.
 
         Raises StateDbError if it is damaged, or OSError.
         """
         with self._locked() as connection:
-            # A process that was killed after a commit has left it in the -wal, perhaps not synced.
+            # If the last process was killed just after a commit, that commit is still in sqlite's
+            # -wal file, and may not be synced. Move it into the state file first.
             self._checkpoint()
             if (store := self.restored_store) is None:
                 return state_schema.load(connection, self._path, progress=progress)
@@ -144,10 +158,14 @@ class StateDb:
         return self.disk.measure().free_bytes
 
     def _add_to_measurement(self, disk: Disk) -> Disk:
-        """Count what a save in progress has written as free, because its rows count as unsaved."""
+        """Return the measurement ``disk``, with the state's size and a corrected free space.
+
+        The space that a running save has already written is added to the free space. The disk
+        budget still counts all rows of that save as unsaved, so they would otherwise count twice.
+        """
         free_bytes = disk.free_bytes + self._wal_bytes()
         if (before_bytes := self._file_bytes_before_save) is not None:
-            with suppress(FileNotFoundError):  # ``missing_file`` reports that.
+            with suppress(FileNotFoundError):  # ``missing_file`` reports a deleted file
                 free_bytes += max(0, self._path.stat().st_size - before_bytes)
         return disk._replace(free_bytes=free_bytes, state_bytes=self.used_bytes)
 
@@ -158,9 +176,10 @@ class StateDb:
             return 0
 
     def missing_file(self) -> Path | None:
-        """``state.db`` if it was deleted, or replaced by another file, while this process uses it.
+        """Return the path of ``state.db`` if someone else has deleted or replaced it; else None.
 
-        None while the state is written to, because installing a snapshot replaces the file.
+        Also returns None while another thread uses the database, because that thread may be
+        replacing the file with a snapshot or a compacted copy.
         """
         if not self._lock.acquire(blocking=False):
             return None
@@ -170,7 +189,7 @@ class StateDb:
             self._lock.release()
 
     def saved_index(self) -> int:
-        """The log index of the saved state. Raises StateDbError or OSError."""
+        """Return the index of the last entry in the saved state. Raises StateDbError or OSError."""
         with self._locked():
             return self._read_header().applied_index
 
@@ -182,13 +201,15 @@ class StateDb:
         pause: Callable[[], None] | None = None,
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
-        """Save these rows, and all ``chunks`` of long commands, in one transaction.
+        """Save the header and the changed rows in one transaction, then compact the file if due.
 
-        They are on the disk when ``on_saved`` is called. If the file is then compacted, ``pause``
-        is called often, and may sleep.
+        ``chunks`` are all pieces received so far of commands that are too long for one log entry.
+        ``on_saved`` is called once the state is durable, before any compaction. During a
+        compaction, ``pause`` is called often, and may sleep.
 
-        Raises OSError, StateDbError, and whatever ``slices`` raises. Then the old state is still
-        there, or the new one is but may not be synced. Either way it can be tried again.
+        Raises OSError, StateDbError, and whatever ``slices`` raises. After an error the file has
+        either the old state, or the new one, which may not be synced. Either way the save can be
+        retried.
         """
         with self._locked() as connection:
             saved = self._read_header().applied_index
@@ -196,9 +217,10 @@ class StateDb:
             has_changes = state_schema.has_change_table(connection)
             in_place = not has_changes or self._is_short_of_space()
             self._limit_write_cache(_SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
-            # A statement keeps a copy of the pages that it overwrites: by default in a temporary
-            # file, which sqlite then uses, with all its space, until the connection closes. Only an
-            # upgrade of a large file of the first format is too long to keep that in memory.
+            # sqlite keeps a copy of the pages that a statement overwrites. By default it uses a
+            # temporary file, whose disk space it does not free until the connection closes. So keep
+            # those pages in memory. The exception is a large file in format 1: upgrading it
+            # rewrites all rows in one statement, which would take too much memory.
             fits_in_memory = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
             connection.execute(f"PRAGMA temp_store = {'MEMORY' if fits_in_memory else 'DEFAULT'}")
             snapshots.failpoint("save-begun")
@@ -206,7 +228,8 @@ class StateDb:
                 with self._transaction():
                     self._write(header, slices, chunks, in_place=in_place)
             except BaseException:
-                # The -wal would keep all the space that it took. The log needs that on a full disk.
+                # Empty sqlite's -wal file. It would otherwise keep the space that the failed save
+                # took, which the Raft log needs if the disk is full.
                 with suppress(sqlite3.Error, OSError):
                     self._checkpoint()
                 raise
@@ -232,10 +255,11 @@ class StateDb:
                 self._install_compacted(pause)
 
     def open_snapshot(self, pause: Callable[[], None] | None = None) -> SnapshotReader:
-        """A copy of the saved state, with ``pause`` as in ``save``. Raises OSError or StateDbError.
+        """Copy the saved state into a new snapshot. Raises OSError or StateDbError.
 
-        A transaction that reads for as long as a follower takes would need no copy, but then the
-        -wal would grow with every save meanwhile.
+        ``pause`` is called often during the copy, and may sleep. Sending the state from one long
+        read transaction would need no copy, but sqlite's -wal file would then grow with every save
+        until the follower had received everything.
         """
         path = self._directory / "outgoing.db"
         with self._locked(), self.disk.grant(self.used_bytes, Purpose.SNAPSHOT):
@@ -243,7 +267,9 @@ class StateDb:
             fd = self._open_copy(path, pause)
             snapshots.failpoint("snapshot-copied")
         try:
-            if self._fsync:  # otherwise the kernel writes it all at once, some seconds later
+            # Flush the copy in small steps. Otherwise the kernel would write it all at once some
+            # seconds later, and hold up the Raft log's syncs.
+            if self._fsync:
                 write_back(fd, WRITE_STEP_BYTES)
             return SnapshotReader(header, fd, pause)
         except BaseException:
@@ -252,20 +278,22 @@ class StateDb:
 
     @contextmanager
     def pause_saves(self) -> Iterator[StateCopy]:
-        """Leave ``state.db`` as it is during the block, in which another process copies it.
+        """Keep ``state.db`` unchanged during the ``with`` block, while a child process copies it.
 
         Raises OSError or StateDbError.
         """
         path = self._directory / "outgoing.db"
         with self._locked():
-            self._checkpoint()  # a save that failed may have left a part of its commit in the -wal
+            # The child reads only ``state.db``. If the last save failed in its checkpoint, a part
+            # of that save is still in sqlite's -wal file, so complete the checkpoint first.
+            self._checkpoint()
             try:
                 yield StateCopy(self._path, path, self._snapshot_cache_bytes())
             finally:
                 _remove(path)
 
     def receive_snapshot(self) -> SnapshotWriter:
-        """Start receiving a snapshot, one at a time. Raises OSError."""
+        """Start receiving a snapshot. Only one may be in progress at a time. Raises OSError."""
         return SnapshotWriter(
             self._directory / "incoming.db",
             self._sync,
@@ -304,7 +332,7 @@ class StateDb:
         return state_schema.read_header(self._connection, self._path, advice)
 
     def _replace_with(self, path: Path) -> None:
-        # sqlite would take what is left in the -wal for a part of the new file.
+        # Empty the old file's -wal first. sqlite would apply any pages left in it to the new file.
         self._checkpoint()
         self._connection.close()
         self._is_open = False
@@ -322,7 +350,10 @@ class StateDb:
                 self._open()
 
     def _write_copy(self, path: Path, cache_bytes: int, pause: Callable[[], None] | None) -> None:
-        """Write a compacted copy. The state is read in order, so the copy gets the cache."""
+        """Write a compacted copy of the state file to ``path``.
+
+        The source is read sequentially and needs little cache, so ``cache_bytes`` is for the copy.
+        """
         self._limit_cache(self._connection, _SMALL_CACHE_BYTES)
         self._connection.execute("PRAGMA temp_store = DEFAULT")
         self._connection.set_progress_handler(pause, _PAUSE_CHECK_STEPS)
@@ -333,7 +364,7 @@ class StateDb:
             self._connection.set_progress_handler(None, 0)
 
     def _open_copy(self, path: Path, pause: Callable[[], None] | None) -> int:
-        """A copy of the state as an open file, which has no name any more."""
+        """Write a compacted copy of the state file, and return it open but already unlinked."""
         try:
             self._write_copy(path, self._snapshot_cache_bytes(), pause)
             return os.open(path, os.O_RDWR)
@@ -368,7 +399,7 @@ class StateDb:
         return not self.disk.measure().has_room_to_compact
 
     def _compact_in_place(self, pause: Callable[[], None] | None) -> None:
-        """Merge the changes. If the disk is filling up, shrink the file too."""
+        """Compact the state file without copying it, and shrink it if the disk is filling up."""
 
         def checkpoint() -> int:
             wal_bytes = self._wal_bytes()
@@ -380,7 +411,8 @@ class StateDb:
 
         connection = self._connection
         self._limit_write_cache(self.cache_bytes)
-        # sqlite would keep a statement's temporary file open, and so its space, until the node stops.
+        # Use no temporary files: sqlite would keep them open, and so keep their disk space, until
+        # the node stops.
         connection.execute("PRAGMA temp_store = MEMORY")
         wanted_bytes = self.disk.last.spare_bytes
         compaction = InPlaceCompaction(
@@ -389,12 +421,15 @@ class StateDb:
         try:
             compaction.run()
         except BaseException:
-            with suppress(sqlite3.Error, OSError):  # as in ``save``
+            # Empty sqlite's -wal file, to free the space that the failed step took.
+            with suppress(sqlite3.Error, OSError):
                 self._checkpoint()
             raise
         copy_fits = 2 * self.used_bytes < self.bytes_free() < wanted_bytes
         if copy_fits and not compaction.can_shrink:
-            self._install_compacted()  # the copy can
+            # Files that old versions created can't shrink in place. Replace this one by a compacted
+            # copy, which is smaller and can shrink in the future.
+            self._install_compacted()
 
     def _install_compacted(self, pause: Callable[[], None] | None = None) -> None:
         """Replace the state file by a compacted copy."""
@@ -417,17 +452,20 @@ class StateDb:
             if not self._is_open:
                 self._open()
             yield self._connection
-            # Nobody needs its pages until the next save: with a million keys, 150 MB.
+            # Free sqlite's page cache, which is not needed until the next save. With a million keys
+            # it takes 150 MB.
             if self._is_open:
                 self._connection.execute("PRAGMA shrink_memory")
             release_freed_memory_to_os()
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """A transaction that is rolled back, with OSError, if its checkpoint would not fit.
+        """Run the ``with`` block in a transaction, but commit only if the disk has room for it.
 
-        That checkpoint would take the last byte of the disk and never end, and the log could take
-        no deletion any more.
+        Otherwise roll back and raise OSError. A commit is followed by a checkpoint, which copies
+        the new pages from sqlite's -wal file into the state file. A checkpoint that does not fit
+        would fill the disk and never finish. Then the Raft log could not even record the deletions
+        that would free space.
         """
         with (
             state_schema.translate_sqlite_errors(self._path),
@@ -439,7 +477,8 @@ class StateDb:
                 "FROM pragma_page_count, pragma_page_size, pragma_cache_size"
             ).fetchone()
             growth_bytes = size_bytes - self._path.stat().st_size
-            # The commit writes what is in the cache. As much again is left for the log.
+            # The commit still has to write the cached pages. Leave the same amount again for the
+            # Raft log.
             needed_bytes = growth_bytes + 2 * (cache_kib << 10)
             if growth_bytes > 0 and needed_bytes > bytes_free(self._directory):
                 raise OSError(errno.ENOSPC, "the disk is too full for this save", str(self._path))
@@ -455,17 +494,20 @@ class StateDb:
         connection = state_schema.connect(self._path, "mode=rw")
         self._opened = self._path.stat()
         try:
-            connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # so no -shm file either
+            # With exclusive locking, no other process can open the file, and sqlite needs no -shm
+            # file.
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
             connection.execute("PRAGMA cell_size_check = ON")
             self._limit_cache(connection, self.cache_bytes)
             connection.execute("PRAGMA secure_delete = OFF")
             state_schema.check_format(connection, self._path, state_schema.DAMAGED_STATE_ADVICE)
             if connection.execute("PRAGMA journal_mode = WAL").fetchone() != (b"wal",):
                 raise OSError(errno.ENOTSUP, "sqlite can't use a -wal here", str(self._path))
-            # NORMAL syncs the -wal before a checkpoint, and the database after it. Every save ends
-            # with a checkpoint, so FULL would only sync the -wal twice.
+            # With ``synchronous = NORMAL``, sqlite syncs the -wal file before a checkpoint, and the
+            # database after it. Every save ends with a checkpoint, so FULL would only add a
+            # needless sync.
             connection.execute(self._synchronous)
-            # On macOS, as ``sync`` of ``raft/storage/disk.py``.
+            # On macOS, a plain fsync does not flush the drive's cache. F_FULLFSYNC does.
             connection.execute("PRAGMA fullfsync = ON")
             connection.execute("PRAGMA wal_autocheckpoint = 0")
             self._update_used_bytes(connection)
@@ -476,7 +518,7 @@ class StateDb:
         self._connection, self._is_open = connection, True
 
     def _checkpoint(self) -> None:
-        """Move everything from the -wal into the database, sync that, and empty the -wal."""
+        """Move all pages from sqlite's -wal file into the state file, and sync that file."""
         (busy, _frames, _moved) = self._connection.execute(
             "PRAGMA wal_checkpoint(TRUNCATE)"
         ).fetchone()
@@ -492,10 +534,11 @@ class StateDb:
         ).fetchone()
 
     def _create(self) -> None:
-        """Save the state before the first entry."""
+        """Create ``state.db`` with the empty state."""
         wal = self._wal_path
         if wal.exists() and wal.stat().st_size > 0:
-            # sqlite would take it for the -wal of the new file.
+            # A -wal file without its database means that ``state.db`` was lost. sqlite would apply
+            # the pages in that -wal to a new file, and so corrupt it.
             raise StateDbError(self._path, f"it is missing, though there is {wal.name}")
         path = self._directory / "new.db"
         with closing(state_schema.connect(path, "mode=rwc")) as connection:
@@ -526,6 +569,6 @@ def _wal_of(path: Path) -> Path:
 
 
 def _remove(path: Path) -> None:
-    """Remove a database that is no longer needed, if it is there."""
+    """Delete a sqlite database with its -wal and journal files, as far as they exist."""
     for suffix in ("", "-wal", "-journal"):
         path.with_name(path.name + suffix).unlink(missing_ok=True)

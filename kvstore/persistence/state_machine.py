@@ -1,13 +1,14 @@
 """Adapts the store and its state file to Raft's ``StateMachine``.
 
-Only this module knows both sides: ``raft/core/state_machine.py``, whose interface it implements,
-and the store with its file. It also owns the store lock. Entries are applied under it, and every
-reader takes it, because one entry may write several keys.
+This module implements the interface of ``raft/core/state_machine.py`` with the in-memory store and
+its state file. It also owns the store lock. Entries are applied under that lock, and every reader
+takes it, because one entry may write several keys.
 
 Rule: a node never has two states in memory. To install a snapshot, it drops its keys and then loads
-the new ones. It holds the store lock meanwhile, so nobody sees that the keys are gone. What needs no
-keys, such as the status, takes ``metadata_lock`` instead, and goes on. The old state stays on disk
-until the new one is loaded, so that the node can go back to it if the snapshot is damaged.
+the new ones. It holds the store lock meanwhile, so nobody sees that the keys are gone. Work that
+reads no keys, such as STATUS, takes ``metadata_lock`` instead, and so does not wait for the load.
+The old state file stays until the snapshot is loaded, so that the node can reload its old state if
+the snapshot is damaged.
 """
 
 from __future__ import annotations
@@ -58,9 +59,12 @@ from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
 
-# An entry that sets one of these system keys has its name just after that of the command.
+# Matches a log entry that starts a migration, pauses clients or changes a user. Each of these can
+# cause later writes to be refused. In such an entry, the name of the system key that it sets
+# directly follows the command name SYSTEM.
 _REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
-# After so many attempts that end in StaleAdmissionError, the client gets that error.
+# A write fails with StaleAdmissionError if users change or a pause begins while it is in flight.
+# The node then retries it, up to this many attempts in all, before the client gets that error.
 STALE_ATTEMPTS_MAX: Final = 250
 LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try again"
 
@@ -71,7 +75,7 @@ def commands_in(data: bytes) -> Sequence[Argv]:
 
 
 class SnapshotProgress(NamedTuple):
-    """How far this node is with a snapshot that it has received in full."""
+    """This node's progress in checking or loading a snapshot that it has received in full."""
 
     step: Literal["checking", "loading"]
     share: float  # The part of the step that is done, from 0 to 1.
@@ -86,11 +90,16 @@ class _EntryInProgress:
         self._steps = steps
 
     def resume(self, until_s: float, local: LocalState) -> bool:
-        """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
+        """Execute the entry's remaining commands until ``until_s``, but at least one of them.
+
+        Returns True if the entry is finished, and False if the time ran out first.
+        """
         slow_log = local.slow_log
         clock, times = slow_log.clock, slow_log.command_times
         now_s, slow_s = clock.now_s(), slow_log.slower_than_s
-        next_check_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
+        # Until this time, no command can have exceeded the slow log's threshold or the deadline. So
+        # one comparison for each command covers both.
+        next_check_s = min(until_s, now_s + slow_s)
         for result in self._steps:
             self.results.append(result)
             before_s, now_s = now_s, clock.now_s()
@@ -107,7 +116,7 @@ class _EntryInProgress:
 
 
 class StoreMachine(StateMachine):
-    """Raft's state machine for this node: the store, its lock and its state file."""
+    """Raft's state machine for this node: the in-memory store, its lock and its state file."""
 
     def __init__(
         self, file: StateDb, clock: Clock = REAL_CLOCK, progress: LoadProgress | None = None
@@ -115,24 +124,27 @@ class StoreMachine(StateMachine):
         """Load the saved state. Raises StateDbError or OSError."""
         self.clock = clock
         self._file = file
-        # Guards ``store``: what it holds, and which one it is.
+        # Guards the content of ``store``, and also the attribute itself, which a snapshot replaces.
         self.lock = threading.Lock()
-        # Whether a snapshot is being loaded: ``lock`` is held for long, and ``store`` has no keys.
+        # True while a snapshot is being loaded. During that time ``lock`` stays held, and ``store``
+        # has no keys.
         self.is_loading = False
         self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
         self.snapshot_progress: SnapshotProgress | None = None  # Any thread may read it.
         self.has_refused_snapshot = False  # The last snapshot that arrived could not be loaded.
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
-        self.local = self.store.local  # outlives the store
+        # This node's own, unreplicated state, such as observers and WATCHes. It is kept when a
+        # snapshot replaces the store.
+        self.local = self.store.local
         self.slow_log = self.local.slow_log
         self.slow_log.clock = clock
         self._in_progress: _EntryInProgress | None = None
         self._applied_term = 0
-        self.notified_index = (
-            self.store.applied_index
-        )  # observers have handled the entries up to it
-        self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
+        # The observers have been notified of all log entries up to this index.
+        self.notified_index = self.store.applied_index
+        # WATCHes that clients have ended. They are unregistered as soon as ``lock`` is free.
+        self._unwatched: deque[WatchedKeys] = deque()
         self.background = BackgroundWork(clock)
         self.compactions = file.compactions = Compactions(clock)
         self.disk = file.disk
@@ -142,7 +154,10 @@ class StoreMachine(StateMachine):
     # ---- By one thread at a time ----
 
     def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
-        """Implements ``StateMachine.apply``. Each entry's result is a list, one for each command."""
+        """Apply log entries, and return a list for each one, with the results of its commands.
+
+        This may stop before the last entry: see ``StateMachine.apply``.
+        """
         changes = self.local.changes
         with self.lock:
             changes.event_classes = self.local.event_classes
@@ -159,7 +174,7 @@ class StoreMachine(StateMachine):
 
     @property
     def started_index(self) -> int:
-        """The index of the last entry that is applied, if only in part. For observers."""
+        """The index of the last entry that is applied, or partly applied. Observers read it."""
         return self.store.applied_index + (self._in_progress is not None)
 
     def _apply_locked(self, entries: Iterable[Entry]) -> list[Sequence[Result]]:
@@ -189,12 +204,16 @@ class StoreMachine(StateMachine):
                     raise StateError(f"half of entry {index} was applied: {error}") from error
                 self._in_progress = None
                 if applied:
-                    break  # it is passed again, as the first
+                    # Return the results so far. Raft then passes this entry again as the first of a
+                    # call, and that call raises the error.
+                    break
                 raise
             applied.append(self._in_progress.results)
             self._in_progress = None
             if SETTINGS in self.local.changes.system_keys:
-                break  # the next entries may cause the first events that somebody subscribes to
+                # The entry may have changed ``notify-keyspace-events``. ``apply`` reads that
+                # setting once for each call, so leave the remaining entries to the next call.
+                break
         return applied
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
@@ -211,7 +230,9 @@ class StoreMachine(StateMachine):
     ) -> None:
         is_saved = False
 
-        def on_saved() -> None:  # entries need not wait for a compaction too
+        # Called as soon as the state is durable. Entries that wait for the save can then go on,
+        # without also waiting for a compaction that may follow.
+        def on_saved() -> None:
             nonlocal is_saved
             is_saved = True
             with self.lock:
@@ -233,13 +254,15 @@ class StoreMachine(StateMachine):
         self.saves.throttle(entries)
 
     def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
-        """Drop the keys, and switch to the store that ``load`` returns, whose state the file has.
+        """Free all keys, then call ``load`` and switch to the store that it returns.
 
-        If ``load`` raises, the store lock stays held: the node has no state, and must exit.
+        When ``load`` returns, the state file must hold the same state as the new store. If it
+        raises, the store lock stays held: the node has no state, and must exit.
         """
         assert self._in_progress is None, "the rest of an entry would be lost"
-        # The databases refer to each other, and the garbage collector ignores those that were
-        # frozen at startup. So break the cycle when the last reader releases their store.
+        # The old store's databases refer to each other in a cycle. The garbage collector would
+        # never free them if they existed at the ``gc.freeze`` of the node's start. So break the
+        # cycle as soon as the last reader lets go of the old store.
         finalize(self.store, self.store.databases.clear)
         with self._loading_lock:
             self.lock.acquire()
@@ -263,13 +286,17 @@ class StoreMachine(StateMachine):
 
     @contextmanager
     def metadata_lock(self) -> Iterator[None]:
-        """Like ``lock``, for work that reads no keys: it does not wait while a snapshot is loaded."""
+        """Take the store lock, unless a snapshot is being loaded. For work that reads no keys.
+
+        A load holds the store lock for a long time. Meanwhile this takes only ``_loading_lock``,
+        which keeps the store from being replaced during the ``with`` block.
+        """
         with self._loading_lock, nullcontext() if self.is_loading else self.lock:
             yield
 
     @property
     def key_access(self) -> KeyAccessTracker:
-        """LRU/LFU data, from the clients of all nodes."""
+        """How recently or often each key was used (LRU or LFU), by the clients of all nodes."""
         return self.local.key_access
 
     @property
@@ -283,7 +310,9 @@ class StoreMachine(StateMachine):
         return with_timestamp(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
-        return _REFUSING_COMMAND.search(command) is not None  # a false positive does no harm
+        # The pattern may also match inside a value. That does no harm: it only keeps later writes
+        # from being acknowledged before they are applied.
+        return _REFUSING_COMMAND.search(command) is not None
 
     def may_refuse(self, command: bytes) -> bool:
         return self.store.migration is not None or self.store.is_admission_stale(command)
@@ -298,7 +327,8 @@ class StoreMachine(StateMachine):
 
     @property
     def protocol(self) -> int:
-        return min(self.level, CHUNKS_LEVEL)  # up to there, each level added its protocol
+        # Up to CHUNKS_LEVEL, cluster level N implies Raft protocol N. No higher level implies more.
+        return min(self.level, CHUNKS_LEVEL)
 
     @property
     def parts(self) -> ChunkAssembler:
@@ -325,7 +355,11 @@ class StoreMachine(StateMachine):
             return self.store.hash_at(index)
 
     def add_observer(self, observer: ApplyObserver) -> None:
-        """Add an observer, by default after earlier ones. See ``LocalState.set_subscribed`` too."""
+        """Register an observer of the changes that log entries make.
+
+        Observers are notified in the order of their registration, except that those which send the
+        replies to writes come last. See also ``LocalState.set_subscribed``.
+        """
         with self.metadata_lock():
             observers = *self.local.observers, observer
             self.local.observers = sorted(observers, key=attrgetter("answers_writes"))
@@ -337,7 +371,11 @@ class StoreMachine(StateMachine):
             self.store.update_observers()
 
     def watch_locked(self, watched: WatchedKeys, database: int, key: bytes, version: int) -> None:
-        """Add a key to a client's WATCH, under the same hold of the lock that read its version."""
+        """Add a key to a client's WATCH.
+
+        The caller must have held the store lock ever since it read the key's ``version``. Otherwise
+        a write in between would go unnoticed.
+        """
         if (database, key) not in watched.versions:
             watched.versions[database, key] = version
             watched.size_bytes += watched_key_size_bound(key)
@@ -349,7 +387,10 @@ class StoreMachine(StateMachine):
         self.drop_unwatched()
 
     def drop_unwatched(self) -> None:
-        """Complete ``unwatch`` if the lock is free. Also called periodically."""
+        """Unregister the WATCHes that ``unwatch`` has queued, unless the store lock is taken.
+
+        This is also called periodically, to catch up on calls that found the lock taken.
+        """
         if not (self._unwatched and self.lock.acquire(blocking=False)):
             return
         try:
@@ -387,16 +428,20 @@ class StoreMachine(StateMachine):
         return "all but deletions"
 
     def is_urgent(self, command: bytes) -> bool:
-        """Whether it is a CLIENT UNPAUSE, without which a full disk could keep reads paused too."""
+        """Whether ``command`` is a CLIENT UNPAUSE, which Raft must log even on an almost full disk.
+
+        If it were refused like other writes, a pause that also blocks reads could not be ended.
+        """
         return PAUSE_KEY in command and any(
             argv[0] == b"SYSTEM" and argv[1] == PAUSE_KEY and not argv[3]
             for _, argv in decode_payload(command)[1]
         )
 
     def bytes_free(self) -> int:
-        """The free space, less what it takes to save the rows that have changed.
+        """Return the free disk space, minus the space that the next save will need.
 
-        Raft refuses writes by this figure. So if writes have outrun ``DataDisk.reclaim``, they wait for it.
+        Raft refuses writes when this figure is low. So if the disk is almost full, first delete
+        archived log segments. Writes then wait for that deletion instead of being refused.
         """
         disk = self.disk.measure()
         if disk.is_almost_full:
@@ -405,7 +450,7 @@ class StoreMachine(StateMachine):
         return max(0, disk.free_bytes - SAVE_COPIES * disk.unsaved_bytes)
 
     def set_cache_bytes(self, cache_bytes: int) -> None:
-        """Keep at most so much of the saved state in memory, from the next save on."""
+        """Limit sqlite's page cache for the state file. This takes effect at the next save."""
         self._file.cache_bytes = cache_bytes
 
     def file_bytes(self) -> int:
@@ -416,7 +461,7 @@ class StoreMachine(StateMachine):
         return self._file.open_snapshot(self.saves.pace_copy())
 
     def pause_saves(self) -> AbstractContextManager[StateCopy]:
-        """See ``StateDb.pause_saves``."""
+        """Return a context manager that keeps the state file unchanged while a child copies it."""
         return self._file.pause_saves()
 
     def receive_snapshot(self) -> _IncomingSnapshot:
@@ -444,10 +489,16 @@ class _IncomingSnapshot:
         return snapshot_position(self._file.finish())
 
     def install(self) -> None:
-        """Implements ``SnapshotWriter.install`` of ``raft/core/state_machine.py``."""
+        """Replace the node's state by the snapshot, in memory and on disk.
+
+        Raises SnapshotRefusedError if the snapshot can't be loaded. The node then has its old
+        state.
+        """
         machine = self._machine
-        # Going back disturbs clients. After one damaged snapshot the next is probably damaged too,
-        # because it comes from the same file.
+        # The fast way is to load the snapshot unchecked, and to reload the old state if it is
+        # damaged. That needs the old state to be fully saved, and clients wait during both loads.
+        # So after one damaged snapshot, verify the next one first: it probably comes from the same
+        # damaged file.
         if self._is_state_saved() and not machine.has_refused_snapshot:
             machine.replace_store(self._load_or_go_back)
         elif self._verify():
@@ -457,14 +508,14 @@ class _IncomingSnapshot:
             raise SnapshotRefusedError(self._damage)
 
     def _is_state_saved(self) -> bool:
-        """Whether the node could load its present state again from its own file."""
+        """Whether the state file includes all applied entries, so the state can be reloaded."""
         try:
             return self._saved.saved_index() == self._machine.store.applied_index
         except (OSError, StateError):
             return False
 
     def _verify(self) -> bool:
-        """Whether the snapshot would load. The node keeps its keys while it finds that out."""
+        """Check the snapshot while the node keeps its present keys. Return whether it is intact."""
         try:
             self._file.verify(self._begin_step("checking"))
         except (OSError, StateError) as error:
@@ -477,7 +528,7 @@ class _IncomingSnapshot:
         return store
 
     def _load_or_go_back(self) -> KeyValueStore:
-        """Load and install the snapshot. If that can't be loaded, load the saved state again."""
+        """Load and install the snapshot. If loading it fails, reload the node's old saved state."""
         try:
             store = self._file.load(self._begin_step("loading"))
         except (OSError, StateError) as error:
@@ -489,7 +540,7 @@ class _IncomingSnapshot:
         return self._saved.reload(self._begin_step("loading"))
 
     def _begin_step(self, step: Literal["checking", "loading"]) -> LoadProgress:
-        """Publish that this step has begun, and return the callback for its progress."""
+        """Set ``snapshot_progress`` to the start of ``step``; return a callback to update it."""
 
         def publish(done: int, total: int) -> None:
             self._machine.snapshot_progress = SnapshotProgress(step, done / max(total, done, 1))
@@ -506,14 +557,21 @@ def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
     """The results of ``count`` writes that were proposed together."""
     if pending.error is not None:
         return [(from_raft(pending.error), 0)] * count
-    if not pending.results:  # acknowledged before it was applied: the reply to such a write is OK
+    # The writes were acknowledged before they were applied. That is done only for writes whose
+    # reply is known to be OK.
+    if not pending.results:
         return [(OK, 0)] * count
-    # There is a list for each entry, and behind these results may be those of evictions.
+    # ``pending.results`` has one list for each log entry. Evictions may have been proposed after
+    # the writes, so drop any results beyond ``count``.
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
 def needs_new_admission(results: Sequence[Result]) -> bool:
-    """Whether none of these writes was executed, because users have changed or writes are paused."""
+    """Whether all these writes were refused because users changed or a pause began meanwhile.
+
+    None of them was executed, so they can be checked against the ACL and the pause again, and
+    retried.
+    """
     first, last = results[0][0], results[-1][0]
     return isinstance(first, StaleAdmissionError) and isinstance(last, StaleAdmissionError)
 
@@ -525,15 +583,18 @@ def snapshot_position(header: StateHeader) -> Snapshot:
 
 
 def restore_backup(path: Path, file: StateDb, progress: LoadProgress | None = None) -> StateHeader:
-    """Make a backup the state of a directory that belongs to no cluster yet.
+    """Install the backup at ``path`` as the saved state of a node that is in no cluster yet.
 
     Raises StateDbError or OSError.
     """
     header, store = file.install_backup(path, progress)
-    # Its members are those of the old cluster. A follower that gets this state would dial them. And
-    # replicas follow that cluster, which may have gone on.
+    # Drop the backup's membership, or a follower that gets this state would connect to the members
+    # of the old cluster. Drop the replication stream for Redis replicas too: they have followed the
+    # old cluster, which may have written more since the backup.
     header = header._replace(membership=b"", membership_index=0, stream=None)
     file.save(header, ())
-    store.stream, store.parts = None, ChunkAssembler()  # That save has dropped both from the file.
+    # The save has removed the replication stream and the chunks of unfinished long commands from
+    # the file. Remove them from the store too, so that it matches the file.
+    store.stream, store.parts = None, ChunkAssembler()
     file.restored_store = store
     return header

@@ -1,14 +1,14 @@
 """The sqlite schema of the saved state, and the code that reads and writes its rows.
 
-A save writes little more than what has changed, and writes it sequentially: the log shares the
-disk, and clients wait for its syncs. So changed rows are appended to the table ``change``, and the
-newest one counts. When there are many, the file is *compacted*: a new file without them replaces
-it. Large rows fill pages of their own anyway, so they are updated in place (docs/adr/0035).
+The table ``key`` has a row for each key. A save appends the rows that have changed to the table
+``change``, where the newest row of a key overrides all others. Appending writes little and writes
+sequentially. That matters because the Raft log shares the disk, and clients wait for its syncs.
+Large rows fill pages of their own anyway, so they are updated in ``key`` directly (docs/adr/0035).
 
-While a node serves, it gives sqlite much work in few calls. Each call releases Python's interpreter
-lock, and under load it takes milliseconds to get that back.
+The code gives sqlite much work in few calls. Each call releases the GIL, and on a busy node it
+takes milliseconds to get the GIL back.
 
-A new table or kind of row needs a new format: a line in ``_FIRST_LEVELS`` and one in
+A new table or kind of row needs a new format version: add a line to ``_FIRST_LEVELS`` and one to
 ``_LATER_SCHEMA``.
 """
 
@@ -38,39 +38,44 @@ from kvstore.version import BATCH_SESSIONS_LEVEL, BLOCKS_LEVEL, CHUNKS_LEVEL, PR
 from raft.core.chunks import CHUNK_KEY_BYTES
 from raft.core.errors import StateError
 
-# Each format, and the cluster level from which it is written.
+# Maps each format version of the state file to the lowest cluster level at which it is written. The
+# cluster level rises only once all members support it, so all of them can read that format.
 _FIRST_LEVELS: Final = {1: 1, 4: 2, 5: BLOCKS_LEVEL, 6: CHUNKS_LEVEL, 7: BATCH_SESSIONS_LEVEL}
 FORMATS: Final = tuple(_FIRST_LEVELS)
-_APPLICATION_ID: Final = 0x4B565354  # "KVST", which file(1) can show
-FILE_HEADER_BYTES: Final = 72  # up to the end of the application id
+_APPLICATION_ID: Final = 0x4B565354  # "KVST" in sqlite's file header, where file(1) can show it
+FILE_HEADER_BYTES: Final = 72  # how much of a sqlite file to read to get its application id
 
-# A statement gets about this much. Some builds of sqlite allow only 999 variables, and a row has
-# five.
+# Limits for the rows that one SQL statement writes. Some builds of sqlite allow only 999 variables
+# in a statement, and each row takes five.
 _STATEMENT_ROWS_MAX: Final = 199
 _STATEMENT_BYTES_MAX: Final = 1 << 20
-# Rows are sorted in groups of this many, so that neighbours in the index are written together: a
-# million new keys in random order take half the time. The sort itself takes 3 ms.
+# Rows are sorted by key in groups of this many, so that neighbors in the index are written
+# together. That halves the time to save a million new keys in random order. Sorting one group takes
+# 3 ms.
 _SORT_ROWS: Final = 10_000
-# A group ends at this size too: it keeps its values in memory, even if clients replace them.
+# A group of rows to sort also ends at this many bytes, because it keeps its values in memory even
+# after clients have overwritten them.
 _SORT_BYTES: Final = 2 << 20
-# From this size on, two values do not fit into one page.
+# A value of this size or more counts as large: two of them do not fit into one of sqlite's pages.
 _LARGE_VALUE_BYTES: Final = 2000
-# What an update in place costs beside its value, as the bytes that take as long to write: for a
-# small or deleted row, and for each row of ``change`` that is searched for older versions.
+# Estimated costs of updating rows in place, each given as the number of bytes that take as long to
+# write. The first is for updating or deleting one small row. The second is for each row of the
+# table ``change``, all of which must be searched for older versions of the updated keys.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
-# A cached statement keeps a copy of its last values, so the default of 128 could take 128 MiB.
+# How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
+# the default of 128 could take 128 MiB.
 _CACHED_STATEMENTS: Final = 4
-# ``verify`` holds this much at a time.
+# ``verify`` loads the rows in slices of at most about this many rows and bytes.
 _VERIFY_ROWS_MAX: Final = 2000
 _VERIFY_BYTES_MAX: Final = 1 << 20
-_VERIFY_CACHE_SIZE: Final = -2048  # as sqlite's PRAGMA takes it: negative means KiB
+_VERIFY_CACHE_SIZE: Final = -2048  # a page cache of 2 MiB: sqlite reads a negative size as KiB
 # An integrity check can be cancelled after this many steps of sqlite's virtual machine.
 _CANCEL_CHECK_STEPS: Final = 1_000_000
 # Progress is reported after so many keys.
 _PROGRESS_ROWS: Final = 10_000
 
-# Gets the number of keys that are loaded, and the number of all keys.
+# A progress callback. Its arguments are the number of keys loaded so far, and the total number.
 LoadProgress = Callable[[int, int], None]
 
 DAMAGED_STATE_ADVICE: Final = (
@@ -84,9 +89,9 @@ DAMAGED_COPY_ADVICE: Final = (
     "This copy is refused, and nothing was changed. Make it again, or use another one."
 )
 
-# An index of its own finds the rows by key. A table that is ordered by key (WITHOUT ROWID) would
-# put each row of more than a quarter of a page into pages of its own: for 1 KB, three times the
-# space.
+# The tables of format 1. ``key`` is an ordinary table with a separate index on the key. In a table
+# that is ordered by key (WITHOUT ROWID), each row of more than a quarter of a page would get pages
+# of its own, so values of 1 KB would take three times the space.
 _SCHEMA: Final = """
 CREATE TABLE header(
     only INTEGER PRIMARY KEY CHECK (only = 1),
@@ -99,9 +104,9 @@ CREATE TABLE key(
     version INTEGER NOT NULL, deadline_ms INTEGER NOT NULL, value BLOB NOT NULL);
 CREATE TABLE session(id INTEGER PRIMARY KEY, data BLOB NOT NULL);
 """
-# What later formats added. Each released level has a format, so that every member can read a state.
-# From format 5 on, a value may be of type TEXT: then it is in blocks, which are rows of the last
-# database (see ``kvstore/data/engine/keyspace.py``).
+# The SQL that upgrades a file to each later format version. From format 5 on, a value may have the
+# type TEXT. Its data may then be in blocks (the pieces of a large value), which are stored as rows
+# under a reserved database number. See ``kvstore/data/engine/keyspace.py``.
 _LATER_SCHEMA: Final = {
     4: """
 CREATE TABLE agreement(
@@ -127,13 +132,17 @@ CREATE TABLE stream(
     tail BLOB NOT NULL, digest BLOB NOT NULL)
 """,
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
-    # No new table. But ``session`` has batch sessions too, which older versions take for damage.
+    # Format 7 adds no table. But ``session`` may hold a new kind of row, batch sessions, which
+    # older versions would report as damage.
     7: "",
 }
-# In ``change``, the version of a deleted key. No write has it.
+# A row of the table ``change`` with this version marks its key as deleted. No real key has version
+# 0.
 _TOMBSTONE: Final = 0
-# A row of ``key`` in this database is a *range tombstone*. Its key is the number of a database, all
-# of whose rows in ``key`` count as deleted. Only a save in place writes one.
+# A row of the table ``key`` with this database number is a *range tombstone*: it marks a whole
+# database as flushed. Its key is that database's number, and all rows of that database in ``key``
+# count as deleted. A save writes one only if the disk is short of space, because deleting all those
+# rows in one transaction might not fit.
 _RANGE_TOMBSTONES: Final = -1
 _CLEARED: Final = f"SELECT key FROM main.key WHERE database = {_RANGE_TOMBSTONES}"
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
@@ -168,7 +177,7 @@ class UnknownStateVersionError(StateDbError):
         )
 
 
-# Result codes of sqlite that do not mean a damaged file.
+# sqlite's result codes that mean an I/O problem rather than a damaged file, each with its errno.
 _ERRNO_OF: Final = {
     sqlite3.SQLITE_FULL: errno.ENOSPC,
     sqlite3.SQLITE_IOERR: errno.EIO,
@@ -182,14 +191,16 @@ def translate_sqlite_errors(path: Path, advice: str = DAMAGED_STATE_ADVICE) -> I
     """Turns sqlite's errors into OSError or StateDbError."""
     try:
         yield
-    except UnicodeDecodeError as error:  # in sqlite's message, which quotes what is damaged
+    except UnicodeDecodeError as error:  # sqlite's error message quotes the damaged bytes
         raise StateDbError(path, f"sqlite: {error.object!r}", advice) from error
     except sqlite3.Error as error:
         code = getattr(error, "sqlite_errorcode", None)
-        if code is None:  # not sqlite's own but of the module around it: a fault of ours
+        # The error comes from Python's sqlite3 module and not from sqlite, so it is a bug in our
+        # code.
+        if code is None:
             raise
         code &= 0xFF
-        if code == sqlite3.SQLITE_BUSY:  # for as long as that process runs
+        if code == sqlite3.SQLITE_BUSY:  # another process has the file locked until it exits
             text = "it is used by another process: stop that one first"
             raise OSError(errno.EBUSY, text, str(path)) from error
         if code in _ERRNO_OF:
@@ -204,21 +215,22 @@ class StateHeader(NamedTuple):
     """A saved state's log position, hash and cluster level."""
 
     applied_index: int = 0
-    applied_term: int = 0  # of the entry applied_index
-    membership: bytes = b""  # Membership.encode(), the latest one up to applied_index
+    applied_term: int = 0  # the term of the entry at ``applied_index``
+    membership: bytes = b""  # the membership as of ``applied_index``, from ``Membership.encode``
     membership_index: int = 0
     state_hash: int = 0
     last_stamp_ms: int = 0
     keys: int = 0
     cluster_level: ClusterLevel = LEVEL_1
     revision: int = 0
-    stream: SavedStream | None = None  # see ``kvstore/state/replica_stream.py``
+    # The state of the replication stream to Redis replicas (``kvstore/state/replica_stream.py``).
+    stream: SavedStream | None = None
 
     @classmethod
     def of(
         cls, flush: Flush, applied_term: int, membership: bytes, membership_index: int
     ) -> StateHeader:
-        """The header for the rows that ``flush`` hands out."""
+        """Return the header for a save. ``flush`` is the store's view of the state being saved."""
         return cls(
             flush.applied_index,
             applied_term,
@@ -237,7 +249,7 @@ _pack_numbers = struct.Struct(">QQQQQQ").pack
 
 
 def _checksum(header: StateHeader) -> bytes:
-    """The checksum of the header alone. The state's hash covers the rows."""
+    """Return the checksum of the header's fields. ``state_hash`` covers the rows."""
     index, term, membership, membership_index, *numbers = header[:7]
     packed = _pack_numbers(index, term, membership_index, *numbers)
     return blake2b(packed + membership, digest_size=8).digest()
@@ -256,7 +268,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
     index, term, membership, membership_index, state_hash, *numbers = header[:7]
     connection.execute(
         "INSERT OR REPLACE INTO header VALUES (1, ?, ?, ?, ?, ?, ?, ?, ?)",
-        # The hash as text: sqlite's integers end at 2^63.
+        # The hash is stored as text, because it has 64 bits and sqlite's integers end at 2^63 - 1.
         (
             *(index, term, membership, membership_index, f"{state_hash:016x}"),
             *(*numbers, _checksum(header)),
@@ -279,7 +291,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
 
 
 def common_format_version(header: StateHeader) -> int:
-    """The format that all members can read."""
+    """Return the newest file format that all members can read, given the header's cluster level."""
     level = header.cluster_level.level
     return max(version for version, first_level in _FIRST_LEVELS.items() if first_level <= level)
 
@@ -293,7 +305,7 @@ def upgrade_format(connection: sqlite3.Connection, to: int) -> None:
 
 
 def has_change_table(connection: sqlite3.Connection) -> bool:
-    """Whether the format has the table ``change``, and more than one database."""
+    """Whether the file has format 4 or later, which has the table ``change``."""
     return _format_version(connection) >= 4
 
 
@@ -303,7 +315,7 @@ def _format_version(connection: sqlite3.Connection) -> int:
 
 
 def read_header(connection: sqlite3.Connection, path: Path, advice: str) -> StateHeader:
-    """Raises StateDbError if the header is damaged."""
+    """Read the header of the saved state. Raises StateDbError if it is damaged."""
     found = connection.execute("SELECT * FROM header").fetchall()
     try:
         ((_only, index, term, membership, membership_index, state_hash, *numbers, checksum),) = (
@@ -324,7 +336,10 @@ def read_header(connection: sqlite3.Connection, path: Path, advice: str) -> Stat
 
 
 def _read_cluster_level(connection: sqlite3.Connection) -> dict[str, Any]:
-    """Fields of the header. Raises ValueError or TypeError if they are damaged."""
+    """Read the cluster level and the revision, as keyword arguments for ``StateHeader``.
+
+    Raises ValueError or TypeError if they are damaged.
+    """
     found = connection.execute("SELECT * FROM agreement").fetchall()
     ((_only, level, version, clock_offset_ms, revision, checksum),) = found
     cluster_level = ClusterLevel(level, str(version, "utf-8"), clock_offset_ms)
@@ -353,7 +368,11 @@ def _read_replication_stream(connection: sqlite3.Connection) -> SavedStream | No
 
 
 def write_chunks(connection: sqlite3.Connection, chunks: Iterable[bytes]) -> None:
-    """Make ``chunks`` the database's only chunks. Those that it has are not written again."""
+    """Replace the saved chunks by ``chunks``, without rewriting those that are already saved.
+
+    A command that is too long for one log entry is logged in chunks. The state has to keep them
+    until the last one is applied.
+    """
     if _format_version(connection) < 6:
         return
     new = {data[:CHUNK_KEY_BYTES]: data for data in chunks}
@@ -365,8 +384,10 @@ def write_chunks(connection: sqlite3.Connection, chunks: Iterable[bytes]) -> Non
 
 
 def _read_chunks(connection: sqlite3.Connection) -> Iterator[bytes]:
-    """Yield the saved chunks. Raises ValueError or TypeError if one is damaged: the state hash does
-    not cover them.
+    """Yield the saved chunks of long commands whose last chunk has not been applied yet.
+
+    The state's hash does not cover them, so each has its own checksum. Raises ValueError or
+    TypeError if one is damaged.
     """
     if _format_version(connection) >= 6:
         for digest, data in connection.execute("SELECT digest, data FROM part ORDER BY name"):
@@ -383,18 +404,20 @@ def _chunk_digest(data: bytes) -> bytes:
 
 
 def connect(path: Path, mode: str) -> sqlite3.Connection:
-    """A connection for all threads, one at a time. It returns text as bytes."""
+    """Open a sqlite connection that any thread may use, one at a time. It returns TEXT as bytes."""
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?{mode}",
         uri=True,
-        timeout=0,  # whoever else is in there will stay
-        isolation_level=None,  # transactions begin and end where it is written
+        timeout=0,  # do not wait for a lock: another process that holds it will not release it
+        isolation_level=None,  # no implicit transactions: the code says BEGIN and COMMIT itself
         check_same_thread=False,
         cached_statements=_CACHED_STATEMENTS,
     )
-    # Bytes, because a damaged text can be compared, but not decoded.
+    # Return TEXT as bytes. In a damaged file it may be invalid UTF-8, which would fail to decode
+    # but can still be compared with what is expected.
     connection.text_factory = bytes
-    # A database from elsewhere may define functions, which must not run here.
+    # The file may come from elsewhere, so do not let its schema call SQL functions with side
+    # effects.
     connection.execute("PRAGMA trusted_schema = OFF")
     return connection
 
@@ -412,18 +435,20 @@ def transaction(connection: sqlite3.Connection) -> Iterator[None]:
 
 
 def keep_temporary_files_in(directory: Path) -> None:
-    """Have sqlite create this process's temporary files there: the system's may be read-only.
+    """Make sqlite create this process's temporary files in ``directory``.
 
-    Call it before another thread uses sqlite. The files have no name, so none is left behind.
+    The system's temporary directory may be read-only. Call this before another thread uses sqlite.
+    sqlite unlinks these files at once, so none is left behind.
     """
     quoted = str(directory.absolute()).replace("'", "''")
-    # SQL can't name a path that is not UTF-8. Then sqlite's own choice has to do.
+    # A path that is not valid UTF-8 can't be written in SQL. sqlite then keeps its default
+    # directory.
     with closing(sqlite3.connect(":memory:")) as connection, suppress(UnicodeError, sqlite3.Error):
         connection.execute(f"PRAGMA temp_store_directory = '{quoted}'")
 
 
 def has_state_db_magic(beginning: bytes) -> bool:
-    """Whether a file with these first bytes is a database of states, of whatever version.
+    """Whether a file that begins with these bytes is a state file of this store, in any format.
 
     Source: sqlite.org/fileformat.html, 1.3.
     """
@@ -458,7 +483,7 @@ def _expected_schema(version: int) -> list[object]:
 
 
 def initialise(connection: sqlite3.Connection) -> None:
-    """Give an empty database the state before the first entry."""
+    """Create the tables of format 1 in a new database, with the header of the empty state."""
     connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # so that the file can shrink in place
     connection.executescript(_SCHEMA)
     write_header(connection, StateHeader())
@@ -474,7 +499,7 @@ def load(
 ) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database. Raises StateDbError if it is not exactly what was saved.
 
-    All of it has to be in the file at ``path``, and nothing in a -wal.
+    sqlite's -wal file must be empty, because the integrity check reads only the file at ``path``.
     """
     check_format(connection, path, advice)
     header = read_header(connection, path, advice)
@@ -486,16 +511,16 @@ def load(
 
 @contextmanager
 def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[None]:
-    """Run sqlite's integrity check beside the block, and raise StateDbError if it finds damage.
+    """Run sqlite's integrity check on another thread while the ``with`` block runs.
 
-    The state's hash covers the rows, and this check covers the rest of the file, such as the index
-    and the free pages. Damage there would only show at the next save, when the log behind this state
-    may be gone. The check takes about as long as loading the rows, but it does not need the GIL.
+    Raises StateDbError if it finds damage. The state's hash covers only the rows. This check covers
+    the rest of the file, such as the index and the free pages. Without it, damage there would show
+    only at the next save, when the log entries that could rebuild the state may be gone. The check
+    takes about as long as loading the rows, but it does not need the GIL.
     """
     is_cancelled = threading.Event()
-    outcome: list[
-        bytes | Exception
-    ] = []  # This gets b"ok", the first problem, or an error to raise.
+    # ``check`` appends its result: b"ok", the first problem that sqlite found, or an exception.
+    outcome: list[bytes | Exception] = []
 
     def check() -> None:
         try:
@@ -504,12 +529,13 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
         except (sqlite3.Error, UnicodeDecodeError, MemoryError) as error:
             outcome.append(error)
 
-    # It is a daemon, so that a node that is stopped during a load does not wait for the check.
+    # A daemon thread, so that a node that is stopped during a load does not wait for the check.
     thread = threading.Thread(target=check, name="integrity-check", daemon=True)
     with closing(connect(path, "mode=ro&immutable=1")) as connection:
         connection.execute(f"PRAGMA cache_size = {cache_size}")
         connection.set_progress_handler(is_cancelled.is_set, _CANCEL_CHECK_STEPS)
-        with suppress(RuntimeError):  # If no thread can be started, the check follows the block.
+        # If no thread can be started, this thread runs the check after the ``with`` block.
+        with suppress(RuntimeError):
             thread.start()
         try:
             yield
@@ -527,7 +553,9 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
         raise StateDbError(path, f"sqlite finds {outcome[0]!r}", advice)
 
 
-# For values that are no strings. Python's own ``str`` would let sqlite raise for a damaged text.
+# A ``text_factory`` for reading values. Short strings are stored as BLOB, and all other values as
+# TEXT, which must be read as ``str``. With plain ``str`` as the factory, invalid UTF-8 would raise
+# a sqlite3 error. This way it raises a ValueError, which is reported as a damaged row.
 VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 
 
@@ -560,7 +588,7 @@ def load_rows(
 
 @contextmanager
 def _reading_rows(connection: sqlite3.Connection, path: Path, advice: str) -> Iterator[None]:
-    """Read values with their types in the block, and turn a bad row's error into StateDbError."""
+    """Decode TEXT as ``str`` in the ``with`` block; raise StateDbError for a damaged row."""
     connection.text_factory = VALUES_AS_TEXT
     try:
         yield
@@ -589,7 +617,8 @@ def _with_progress(
 
     def slices(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
         nonlocal loaded
-        # No list of rows: their values may be long. ``compress`` counts them without Python code.
+        # Do not collect the rows in a list to count them, because their values may be large.
+        # ``compress`` advances ``counter`` once for each row, without running Python code.
         for first in rows:
             counter = itertools.count(1)
             yield compress(chain((first,), islice(rows, _PROGRESS_ROWS - 1)), counter)
@@ -603,7 +632,7 @@ def _with_progress(
 
 
 def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
-    """The row of each key, by database."""
+    """Return every key's current row by database number, with the table ``change`` applied."""
     if not has_change_table(connection):
         return {0: connection.execute("SELECT * FROM key")}
     databases = {
@@ -617,7 +646,10 @@ def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
 
 
 def _rows_of(connection: sqlite3.Connection, database: int) -> Iterator[KeyRow]:
-    """The newest change of each key or, if there is none, its row in ``key``."""
+    """Yield the current row of each key in ``database``, and skip deleted keys.
+
+    That is the key's newest row in the table ``change`` or, if it has none, its row in ``key``.
+    """
     changed = set()
     columns = "SELECT key, version, deadline_ms, value FROM"
     where = f"database = {database}"
@@ -633,7 +665,7 @@ def _rows_of(connection: sqlite3.Connection, database: int) -> Iterator[KeyRow]:
         yield newest_changes()
         if database in cleared_databases(connection):
             return
-        # Through the index, each row would need a random read.
+        # Scan the table in order. Going through the index would take a random read for each row.
         rows = connection.execute(f"{columns} key NOT INDEXED WHERE {where}")
         yield (row for row in rows if row[0] not in changed) if changed else rows
 
@@ -643,7 +675,10 @@ def _rows_of(connection: sqlite3.Connection, database: int) -> Iterator[KeyRow]:
 def rows_between(
     connection: sqlite3.Connection, database: int, first: bytes, end: bytes
 ) -> Iterator[KeyRow]:
-    """The rows with a key from ``first`` to before ``end``, in a compacted database."""
+    """Return the rows with ``first <= key < end``.
+
+    The file must be compacted, because the table ``change`` is not searched.
+    """
     return connection.execute(
         "SELECT key, version, deadline_ms, value FROM key "
         "WHERE database = ? AND key >= ? AND key < ?",
@@ -657,10 +692,10 @@ def rows_between(
 def verify(
     connection: sqlite3.Connection, path: Path, advice: str, progress: LoadProgress | None = None
 ) -> StateHeader:
-    """Raise StateDbError if ``load`` would, but hold only one slice of keys at a time.
+    """Check the state as thoroughly as ``load`` does, but keep only a few keys in memory at a time.
 
-    Each slice is loaded into a store of its own. The state's hash is a sum over its rows, so the
-    slices' shares add up to it.
+    Raises StateDbError if it is damaged. Each slice of keys is loaded into a temporary store. The
+    state's hash is the sum of its rows' hashes, so the hashes of the slices must add up to it.
     """
     check_format(connection, path, advice)
     header = read_header(connection, path, advice)
@@ -677,7 +712,8 @@ def verify(
         state_hash = load_store(
             {SYSTEM_TABLE: system}, sessions, stream=header.stream, parts=_read_chunks(connection)
         ).state_hash
-        # A store refuses the keys of a database that it does not have.
+        # Each temporary store needs the system key that holds the number of databases. Without it,
+        # the store would refuse the keys of higher databases.
         base = {SYSTEM_TABLE: [row for row in system if row[0] == DATABASE_COUNT]}
         base_hash, key_count = load_store(base).state_hash, 0
         for number, rows in tables.items():
@@ -706,7 +742,7 @@ def _slices_to_verify(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
 
 
 def coalesce_slices(slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
-    """Merge ``slices`` into fewer and larger ones."""
+    """Merge consecutive slices of rows into fewer and larger ones, to save calls into sqlite."""
     table, database, size_bytes = Table.KEY, 0, 0
     rows: list[KeyRow | SessionRow] = []
     gone: list[bytes | int] = []
@@ -730,15 +766,20 @@ def coalesce_slices(slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
 
 
 class RowWriter:
-    """Writes the rows of one save, and chooses between updating them in place and appending."""
+    """Writes the rows of one save: it either updates ``key`` in place, or appends to ``change``."""
 
     def __init__(self, connection: sqlite3.Connection, *, defers_clears: bool = False) -> None:
-        """With ``defers_clears``, a flushed database gets only a range tombstone."""
+        """Prepare to write the rows of one save.
+
+        With ``defers_clears``, the rows of a flushed database are not deleted yet. One row, a range
+        tombstone, marks them all as deleted, and a compaction removes them later.
+        """
         self._connection = connection
         self._defers_clears = defers_clears
         self._cleared = {*cleared_databases(connection)}
-        # The bytes of this save's large values, less what updates in place have cost beside them.
-        # So these updates at most double the work.
+        # A budget for the extra work of updates in place: searching ``change``, and updating small
+        # rows. Each large value that is written adds its size, and the extra work is subtracted. So
+        # the extra work never takes longer than writing the large values does.
         self._credit_bytes = 0
 
     def write(self, row_slice: RowSlice) -> None:
@@ -752,7 +793,9 @@ class RowWriter:
         _, rows, deleted, clear, database = row_slice
         if clear:
             self._clear(database)
-        if database in self._cleared:  # a range tombstone would hide rows in ``key``
+        # This database has a range tombstone, which marks all its rows in ``key`` as deleted. That
+        # would include new ones, so they have to go to ``change``.
+        if database in self._cleared:
             _append_changes(connection, database, rows, deleted)
             return
         large = [row for row in rows if len(row[-1]) >= _LARGE_VALUE_BYTES]
@@ -760,7 +803,8 @@ class RowWriter:
         search_bytes = _SEARCH_COST_BYTES * change_count(connection)
         small_bytes = _SMALL_ROW_COST_BYTES * (len(rows) - len(large) + len(deleted))
         if (rows or deleted) and self._credit_bytes >= search_bytes + small_bytes:
-            # Small rows too: while ``change`` stays empty, the file needs no compaction.
+            # The budget allows updating the small rows in place too. That keeps the table
+            # ``change`` from growing, and while it is empty the file needs no compaction.
             self._credit_bytes -= search_bytes + small_bytes
             _update_in_place(connection, database, rows, deleted)
             return
@@ -810,19 +854,25 @@ def _update_in_place(
     rows: Sequence[KeyRow | SessionRow],
     deleted: Sequence[bytes | int],
 ) -> None:
-    if change_count(connection):  # an older change would override the row
+    # Delete these keys' older rows from ``change``, because they would override the rows in
+    # ``key``.
+    if change_count(connection):
         _delete_keys(connection, "change", database, [*deleted, *(row[0] for row in rows)])
     for part in _rows_by_statement(sorted(rows, key=itemgetter(0))):
         values = [value for row in part for value in (database, *row)]
         connection.execute(_upsert_keys(len(part)), values)
-    # Last, because sqlite reads a page before it reuses it in the transaction that freed it.
+    # Delete after the inserts. Otherwise the inserts would reuse the freed pages, and sqlite has to
+    # read a page before it reuses it in the transaction that freed it.
     _delete_keys(connection, "key", database, deleted)
 
 
 def _delete_keys(
     connection: sqlite3.Connection, table: str, database: int, keys: Sequence[bytes | int]
 ) -> None:
-    """Delete with as few statements as possible: ``change`` has no index, so each reads all of it."""
+    """Delete the rows of these keys from ``table``, with as few statements as possible.
+
+    The table ``change`` has no index, so each statement on it has to read all of it.
+    """
     keys_max = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) - 1
     for part in _rows_by_statement([*zip(keys)], keys_max):
         connection.execute(
@@ -834,11 +884,11 @@ def _delete_keys(
 def _rows_by_statement(
     rows: Sequence[tuple[Any, ...]], rows_max: int = _STATEMENT_ROWS_MAX
 ) -> Iterator[Sequence[tuple[Any, ...]]]:
-    """The rows in groups, one for each statement."""
+    """Split ``rows`` into groups that are each small enough for one SQL statement."""
     start = size_bytes = 0
     for end, row in enumerate(rows):
-        # Only the last column can be long. sqlite copies a statement's values before it writes
-        # them.
+        # Limit a statement's bytes too, because sqlite copies all its values before it writes them.
+        # Only the last column of a row can be long.
         size_bytes += len(row[-1])
         if end - start == rows_max or (size_bytes > _STATEMENT_BYTES_MAX and end > start):
             yield rows[start:end]
@@ -889,19 +939,26 @@ def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last
 
 
 def merge_oldest_changes(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Move the changes with these rowids into ``key``. The file must have no range tombstone."""
+    """Move the rows of ``change`` with rowids from ``first`` to ``last`` into the table ``key``.
+
+    Delete all range tombstones first: they mark all rows of a database in ``key`` as deleted, and
+    would hide the moved rows.
+    """
     _merge_changes(connection, "main", first, last)
     connection.execute("DELETE FROM change WHERE rowid BETWEEN ? AND ?", (first, last))
 
 
 def cleared_databases(connection: sqlite3.Connection) -> list[int]:
-    """The databases that have a range tombstone."""
+    """Return the databases that were flushed, but whose old rows may still be in the table ``key``.
+
+    Each of them has a range tombstone, a row that marks those old rows as deleted.
+    """
     rows = connection.execute(_CLEARED) if has_change_table(connection) else ()
     return [database for (database,) in rows]
 
 
 def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Delete the rows of ``key`` with these rowids that are under a range tombstone."""
+    """Delete the leftover rows of flushed databases from ``key``, within this range of rowids."""
     connection.execute(
         f"DELETE FROM key NOT INDEXED WHERE rowid BETWEEN ? AND ? AND database IN ({_CLEARED})",
         (first, last),
@@ -909,12 +966,12 @@ def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -
 
 
 def delete_range_tombstones(connection: sqlite3.Connection) -> None:
-    """Delete all range tombstones, once ``key`` has no rows under them."""
+    """Delete the rows that mark databases as flushed, once those databases' old rows are gone."""
     connection.execute(f"DELETE FROM key WHERE database = {_RANGE_TOMBSTONES}")
 
 
 def change_count(connection: sqlite3.Connection) -> int:
-    """An upper bound of the rows in ``change``, found without reading them; 0 if it is empty."""
+    """Return an upper bound on the number of rows in the table ``change``; 0 if it is empty."""
     if not has_change_table(connection):
         return 0
     (count,) = connection.execute("SELECT ifnull(max(rowid), 0) FROM change").fetchone()
@@ -931,14 +988,19 @@ def change_table_bytes(connection: sqlite3.Connection) -> int:
 
 
 def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes: int) -> None:
-    """Write the state to a new, compacted database of minimal size. It is not synced."""
+    """Copy the state to a new database at ``path``, with ``change`` merged into ``key``.
+
+    The copy is not synced.
+    """
     connection.execute("ATTACH ? AS copy", (str(path.absolute()),))
     try:
         connection.execute("PRAGMA copy.auto_vacuum = INCREMENTAL")
-        # A copy that is not complete is removed, and to sync it at once would hold up the log.
+        # The copy needs no journal, because an incomplete copy is deleted. sqlite must not sync it
+        # either: one large sync would hold up the Raft log's syncs.
         connection.execute("PRAGMA copy.journal_mode = OFF")
         connection.execute("PRAGMA copy.synchronous = OFF")
-        # Or a backup would have deleted values in its free pages: they are deleted here.
+        # Merging the changes deletes rows from the copy. Overwrite them, or a backup would still
+        # have deleted values in its free pages.
         connection.execute("PRAGMA copy.secure_delete = ON")
         connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
         connection.execute(f"PRAGMA copy.application_id = {_APPLICATION_ID}")
@@ -948,7 +1010,8 @@ def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes
         for name, sql in [(name.decode(), sql.decode()) for name, sql in tables]:
             connection.execute(sql.replace("TABLE ", "TABLE copy.", 1))
             if name != "change":
-                # Of a table that is the same, sqlite copies the pages' content as it is.
+                # The two tables have the same schema, so sqlite copies the records without decoding
+                # them.
                 connection.execute(f"INSERT INTO copy.{name} SELECT * FROM main.{name}")
         if has_change_table(connection):
             connection.execute(f"DELETE FROM copy.key WHERE database IN ({_CLEARED})")
