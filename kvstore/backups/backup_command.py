@@ -1,13 +1,14 @@
 """``--backup-command``: the operator's command that copies a scheduled backup off the machine.
 
-Rule 1: one run at a time, for the newest backup. It is retried until it succeeds, or a newer backup
-takes its place. So a slow or failing command builds up no queue.
-Rule 2: the file ``kv-CLUSTER.copied``, beside the backups, names the last backup for which it has
-succeeded. So a restarted node, or another one that shares the folder, continues correctly.
-Rule 3: the arguments and the output may hold secrets. Clients see neither: the output goes to the
-log alone.
+Rule 1: only one run is in progress at a time, and each run copies the newest backup. A failed run
+is retried until it succeeds, or until there is a newer backup to copy instead. So a slow or failing
+command builds up no queue.
+Rule 2: the file ``kv-CLUSTER.copied``, beside the backups, names the last backup that the command
+has copied. So a restarted node, or another one that shares the folder, does not copy it again.
+Rule 3: the command's arguments and output may hold secrets, so clients see neither. The output
+goes only to the node's log.
 
-Thread ``backups`` calls this. Each run has a thread ``backup-command``.
+The thread ``backups`` calls this module. Each run has its own thread, ``backup-command``.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 RETRY_S: Final = 60.0
-PLACEHOLDER: Final = "{}"  # as in find -exec
-# An argument with these is a script or JSON. Its {} may mean something else, such as find's files.
+PLACEHOLDER: Final = "{}"  # stands for the backup's path in the command, as in ``find -exec``
+# An argument with spaces or quotes is probably a script or JSON. A {} in it may mean something
+# else, so it is not replaced by the backup's path.
 _IS_CODE: Final = re.compile(r"""[\s"']""")
 _SCRIPT_HINT: Final = (
     "--backup-command: {} is not replaced in an argument with spaces or quotes. Pass the "
@@ -39,43 +41,46 @@ _SCRIPT_HINT: Final = (
 
 
 def with_path(args: Sequence[str], path: str) -> list[str]:
-    """The command with the path in place of each placeholder; without one, the path comes last."""
+    """Return ``args`` with each {} replaced by ``path``. If none is replaced, append ``path``."""
     filled = [arg if _IS_CODE.search(arg) else arg.replace(PLACEHOLDER, path) for arg in args]
     return filled if filled != [*args] else [*args, path]
 
 
 class BackupCommand:
-    """Runs the command in the background, and remembers how that went."""
+    """Runs ``--backup-command`` on a background thread, and remembers whether it failed."""
 
     def __init__(self, settings: Settings, node: RaftNode, clock: Clock) -> None:
         self._settings, self._node, self._clock = settings, node, clock
-        # The backup that the command is reading. While it is set, thread ``backup-command`` owns
-        # the fields below.
+        # The backup that the command is copying now; None if it is not running. While this is set,
+        # only the thread ``backup-command`` changes the fields below.
         self.in_use: Path | None = None
-        self._failure = ""  # of the last run
-        self._failed: Path | None = None  # its backup
-        self._retry_s = 0.0  # monotonic
+        self._failure = ""  # why the last run failed; "" if it succeeded
+        self._failed: Path | None = None  # the backup that the last run failed to copy
+        self._retry_s = 0.0  # the monotonic time from which a failed run may be retried
 
     @property
     def _record(self) -> Path:
         return self._settings.backup_to / f"kv-{self._node.identity.cluster_id}.copied"
 
     def last_copied(self) -> str:
-        """The name of the last backup for which the command has succeeded, or "". Raises OSError."""
+        """Return the name of the last backup that the command has copied, or "". Raises OSError."""
         try:
             return self._record.read_text(errors="replace").strip()
         except FileNotFoundError:
             return ""
 
     def run_if_due(self, backup: Path | None) -> None:
-        """Start the command, unless it runs, has copied this backup, or has just failed at it.
+        """Start the command for ``backup``, if that backup still has to be copied.
 
-        None: this node has no backup to copy. Raises OSError.
+        Nothing is started while the command is running, or within RETRY_S after it has failed for
+        this backup. ``backup`` is None if this node has no backup to copy. Raises OSError.
         """
         if self.in_use is not None:
             return
         if backup is None or backup.name == self.last_copied():
-            self._failure = ""  # another node has taken over
+            # This node has nothing left to copy, so an earlier failure no longer matters. Another
+            # node may have taken over.
+            self._failure = ""
         elif backup != self._failed or self._clock.now_s() >= self._retry_s:
             self.in_use = backup
             try:
@@ -86,10 +91,11 @@ class BackupCommand:
                 self._finish(backup, "could not be started: the task limit is reached")
 
     def alarm_text(self) -> str:
-        """What is wrong with the command, or "".
+        """Return the alarm text if the command's program is missing or has failed; otherwise "".
 
-        Every node that may make backups looks for the program, so that a failover brings no
-        surprise. But it starts without it: a missing upload tool must not cost the majority.
+        Every node that may have to make backups checks that the program exists, so that a missing
+        program shows before a failover. That is only an alarm, and the node still starts: a missing
+        upload tool must not cost the cluster its majority.
         """
         if not self._settings.learner and shutil.which(self._settings.backup_command[0]) is None:
             problem = "names a program that is missing or not executable"
@@ -113,7 +119,8 @@ class BackupCommand:
             draft = self._record.with_suffix(f".{self._node.identity.member_id}")
             try:
                 draft.write_text(f"{backup.name}\n")
-                draft.replace(self._record)  # no sync: at worst the command runs again
+                # The file is not synced. If a crash loses it, the backup is only copied again.
+                draft.replace(self._record)
             except OSError as error:
                 failure = f"ran, but that could not be recorded: {error.strerror}"
         log.log(level, "backup command %s path=%s", failure or "succeeded", backup)

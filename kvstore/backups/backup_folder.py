@@ -1,20 +1,23 @@
-"""``BackupFolder``: this cluster's scheduled backups in ``--backup-to``, and which of them may go.
+"""``BackupFolder``: lists the scheduled backups in ``--backup-to``, and chooses which to delete.
 
-Rule 1: only a file with the name that a schedule gives it is ever deleted. The name has the
-cluster's id, so that several clusters can share a folder.
-Rule 2: a clock that was wrong must not get the newest backups deleted. So they are ordered by their
-log index, which only grows. A damaged one counts as the oldest. One that this node may not read, or
-whose format is newer, is left alone.
-Rule 3: ``--backup-keep`` counts the backups of all nodes. A node that no longer makes any deletes
-its own once they are older than the retention period, and that many newer ones exist.
-Rule 4: for lack of space, only a newer backup displaces backups: as many as it needs, the oldest
-first, and never the newest good one. If it then fails, the next attempt must make do with that room,
-unless the data has grown. The file ``kv-CLUSTER.displaced`` has the size for which the room was
-made, so that a restarted node knows it too, and so do others that share the folder.
-Rule 5: the backups of the cluster that a restore has replaced count as the oldest for rule 4.
-Nothing else deletes them.
+Rule 1: a backup is deleted only if it has the kind of name that scheduled backups get. That name
+includes the cluster's id, so that several clusters can share a folder.
+Rule 2: backups are ordered by their log index and not by date, so that a wrong clock can't get the
+newest ones deleted. A damaged backup counts as the oldest. A backup that this node may not read, or
+whose format is too new for it, is not counted.
+Rule 3: a node that no longer makes the backups does not keep its old ones for ever. It deletes one
+when the nodes together have ``--backup-keep`` newer ones, and it is older than that many intervals
+of ``--backup-every``.
+Rule 4: the only thing that may *displace* backups, which means deleting them for lack of space, is
+a new backup. It displaces as few as it needs, the oldest first, and never the newest good one. If
+the new backup then fails, the next attempt may displace more only if the data has grown. The file
+``kv-CLUSTER.displaced`` records the size for which room was made, so that a restarted node knows it
+too, and so do other nodes that share the folder.
+Rule 5: after a restore, the folder may still have backups of the old cluster, which had another id.
+Under rule 4 they are displaced before this cluster's good backups. Nothing else deletes them.
 
-Thread ``backups``. The folder may be on another machine, and hang.
+Only the thread ``backups`` uses this module, because the folder may be on another machine, and any
+access to it may hang.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class File(NamedTuple):
 class Backup(NamedTuple):
     """A scheduled backup in this node's folder."""
 
-    known: KnownBackup  # its index is -1 if it is damaged
+    known: KnownBackup  # its ``applied_index`` is -1 if the backup is damaged
     file: File
 
     @property
@@ -62,7 +65,7 @@ class Backup(NamedTuple):
 
 
 class BackupFolder:
-    """Lists the backups, and remembers their headers."""
+    """Lists this cluster's scheduled backups, and caches what their headers say."""
 
     def __init__(self, settings: Settings, node: RaftNode, machine: StoreMachine) -> None:
         self._settings, self._node, self._machine = settings, node, machine
@@ -74,25 +77,26 @@ class BackupFolder:
         return self._settings.backup_to / f"kv-{datetime.now(UTC):{TIME_FORMAT}}-{owner}{SUFFIX}"
 
     def list_paths(self) -> list[Path]:
-        """The backups that are there, by name. Raises OSError."""
+        """Return the paths of this cluster's scheduled backups, sorted by name. Raises OSError."""
         return sorted(filter(self._is_ours, self._settings.backup_to.glob(f"kv-*{SUFFIX}")))
 
     def _is_ours(self, path: Path) -> bool:
         if named_unix_s(path.name) is None:
-            return False  # somebody has made it by hand
+            return False  # without a date in its name, it is not a scheduled backup
         _, owner = _split_name(path.name)
         if owner:
             return owner == self._node.identity.cluster_id
-        # Older names have no owner. But a backup lists its members, and nobody is in two clusters.
+        # Older versions put no cluster id into the name. Such a backup is ours if it lists one of
+        # our members, because a member id never belongs to two clusters.
         try:
             membership = read_header(path).membership
         except (OSError, StateDbError):
-            return False  # another user's, most likely: it must not be removed
+            return False  # it probably belongs to another user, so it must not be deleted
         members = self._node.status().members
         return any(each.member.member_id.encode() in membership for each in members)
 
     def list_backups(self) -> list[Backup]:
-        """The backups that are there, the oldest first. Raises OSError."""
+        """Return this cluster's scheduled backups, the oldest first. Raises OSError."""
         found = []
         for path in self.list_paths():
             with suppress(OSError, UnknownStateVersionError):
@@ -104,15 +108,16 @@ class BackupFolder:
     # ---- Displacement ----
 
     def list_foreign(self) -> list[Path]:
-        """The scheduled backups of other clusters, by name. Raises OSError."""
+        """Return the paths of other clusters' scheduled backups, sorted by name. Raises OSError."""
         paths = sorted(self._settings.backup_to.glob(f"kv-*{SUFFIX}"))
         return [each for each in paths if named_unix_s(each.name) and not self._is_ours(each)]
 
     def list_replaced(self) -> list[Path]:
-        """The backups of rule 5, the oldest first. Raises OSError.
+        """Return the backups of a cluster that this one replaced by a restore, the oldest first.
 
-        A cluster that has made a backup since this one's oldest still runs. It may have the same
-        addresses on another machine, such as 127.0.0.1.
+        A cluster that has made a backup since this cluster's oldest one is left out, because it
+        evidently still runs. It may have the same addresses, such as 127.0.0.1, on another machine.
+        Raises OSError.
         """
         own_dates = [_split_name(path.name)[0] for path in self.list_paths()]
         foreign = {path: _split_name(path.name) for path in self.list_foreign()}
@@ -121,15 +126,19 @@ class BackupFolder:
         return [*filter(self._is_of_replaced_cluster, stopped)]
 
     def _is_of_replaced_cluster(self, path: Path) -> bool:
-        """Whether its cluster had this one's data, and an address that this one has now.
+        """Whether the backup at ``path`` is of a cluster that this one has replaced by a restore.
 
-        A copy for staging has the data but other addresses, and a new cluster has other data.
+        The two clusters must have data of the same origin, and share a member's address. Either
+        alone is not enough: a staging copy has the same data at other addresses, and a new cluster
+        at the same addresses has other data.
         """
         try:
             if (header := read_backup_header(path)) is None:
                 return False
             former = Membership.decode(header.membership).members
-            # The first cluster sets this key once, at a revision that no other has. Restores keep it.
+            # This system key is set once, when a cluster is first created, and restores keep it.
+            # Revisions start from the clock, so the key's revision identifies where the data came
+            # from.
             origin = read_system_version(path, PEER_AUTH_REQUIRED)
         except (OSError, ValueError, StateDbError):
             return False
@@ -146,29 +155,39 @@ class BackupFolder:
         return self._settings.backup_to / f"kv-{self._node.identity.cluster_id}.displaced"
 
     def list_displaceable(self) -> list[Path]:
-        """The backups that a new one may displace, in that order. Raises OSError."""
+        """Return the backups that may be deleted to make room for a new one, the first to go first.
+
+        The newest good backup is never among them. Raises OSError.
+        """
         own = self.list_backups()
         damaged = [each.file.path for each in own if not each.is_good]
         good = [*self.list_replaced(), *(each.file.path for each in own if each.is_good)]
         return [*damaged, *good][:-1]
 
     def growth_since_displacement(self, size_bytes: int) -> int | None:
-        """By how much this size exceeds that of the failed backup for which others were deleted.
+        """Return how much the data has grown since old backups were deleted for a new one.
 
-        Returns None if there is no such backup. Raises OSError.
+        ``size_bytes`` is the data's size now. Returns None unless old backups were deleted to make
+        room and no backup has succeeded since. Raises OSError.
         """
         try:
             return max(0, size_bytes - int(self._displaced_mark.read_bytes()))
         except FileNotFoundError:
             return None
         except ValueError:
-            # Version 0.12.0 writes no size. The newest good backup has the last one that is known.
+            # The file has no size in it, as version 0.12.0 writes it. Use the size of the newest
+            # good backup instead.
             sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
             return max(0, size_bytes - sizes[-1]) if sizes else 0
 
     def displace(self, paths: Sequence[Path], size_bytes: int) -> None:
-        """Delete backups for a new one of this size, and free their space at once. Raises OSError."""
-        self._displaced_mark.write_bytes(b"")  # The disk may have no room for its content yet.
+        """Delete the backups at ``paths`` to make room for a new one of ``size_bytes``.
+
+        Their space is free when this returns. Raises OSError.
+        """
+        # Record the deletion before it begins. The file is empty at first, because the disk may
+        # have no room for its content until the backups are gone.
+        self._displaced_mark.write_bytes(b"")
         for path in paths:
             path.unlink(missing_ok=True)
             log.warning("deleted an old backup, because a new one needs its space path=%s", path)
@@ -176,12 +195,18 @@ class BackupFolder:
         self._displaced_mark.write_bytes(b"%d" % size_bytes)
 
     def on_verified(self) -> None:
-        """A new backup is in the folder, so the next one may displace others. Raises OSError."""
+        """Record that a new backup has succeeded, so the next may delete old ones to make room.
+
+        Raises OSError.
+        """
         self._displaced_mark.unlink(missing_ok=True)
 
 
 def _read_backup(file: File) -> Backup:
-    """Raises OSError or UnknownStateVersionError."""
+    """Read a backup's header. A damaged backup gets the log index -1.
+
+    Raises OSError or UnknownStateVersionError.
+    """
     try:
         header = read_backup_header(file.path)
     except UnknownStateVersionError:
@@ -195,7 +220,12 @@ def _read_backup(file: File) -> Backup:
 def find_superseded(
     own: Sequence[Backup], others: Sequence[KnownBackup], keep: int, oldest_unix_s: float
 ) -> list[Backup]:
-    """Those of this node's backups that rule 3 deletes. A shared one is left to the next backup."""
+    """Return this node's backups that can be deleted because the nodes have enough newer ones.
+
+    Such a backup is older than ``oldest_unix_s``, and is not among the ``keep`` newest of all
+    nodes. A backup that another node lists too is in a shared folder. It is left out here, because
+    the node that makes the next backup deletes it.
+    """
     newest = sorted({*others, *(each.known for each in own)})[-keep:]
     return [
         each
@@ -213,7 +243,7 @@ def _split_name(name: str) -> tuple[str, str]:
 
 
 def named_unix_s(name: str) -> float | None:
-    """When a backup was made, by its file name; None if that has no date."""
+    """Return the Unix time in a backup's file name; None if the name has no date."""
     date, _ = _split_name(name)
     try:
         return datetime.strptime(date, TIME_FORMAT).replace(tzinfo=UTC).timestamp()

@@ -1,12 +1,12 @@
-"""The child process that writes and verifies a scheduled backup, and the node's side of it.
+"""The child process that writes and verifies a scheduled backup, and the code that starts it.
 
-Copying, hashing and verifying take about ten seconds of processor for a million keys. At the node's
-own priority, that would take the processor from clients wherever it is short.
+Copying, hashing and verifying take about ten seconds of processor time for a million keys. A
+low-priority child process does that work, so that it does not slow down clients on a busy machine.
 
-Rule: the node saves nothing while the child reads ``state.db``. The child says when it has a
-copy, so that saves need not wait for the rest. A node that stops kills it.
+Rule: the node does not save its state while the child reads ``state.db``. The child reports as soon
+as it has made its own copy, so that saves need not wait for the hashing and verifying too.
 
-Thread ``backups`` starts the child, and waits for it.
+The thread ``backups`` starts the child and waits for it. It kills the child if the node stops.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from raft.core.errors import StateError
 from raft.storage.disk import sync, write_new_file
 from raft.storage.large_files import await_freed
 
-_HAS_COPY: Final = b"\0"  # in the child's output
+# The child writes this byte to its stdout when it has finished reading ``state.db``.
+_HAS_COPY: Final = b"\0"
 _STOP_CHECK_S: Final = 0.1
 
 
@@ -39,10 +40,13 @@ def back_up_in_child(
     *,
     is_on_data_disk: bool = False,
 ) -> None:
-    """Write the saved state to ``path``, sync it, and verify it. Gives up once ``stopping`` is set.
+    """Have a child process write the saved state to ``path``, sync it, and verify it.
 
-    Another disk may be slow, so the state is first copied beside the data, unless ``is_on_data_disk``.
-    Raises StateError with the child's reason, or OSError if it can't be started.
+    The node can't save while the child reads the state file. So if ``path`` is on another disk,
+    which may be slow, the child first makes a copy in the data directory. The child is killed once
+    ``stopping`` is set.
+
+    Raises StateError if the child fails, or OSError if it can't be started.
     """
     with ExitStack() as stack:
         with pause_saves as copy:
@@ -58,7 +62,8 @@ def back_up_in_child(
     if child.returncode < 0:
         raise StateError(f"the process that writes {path} was killed by signal {-child.returncode}")
     if child.returncode:
-        # The last line is the message of ``main``, or the exception of a traceback.
+        # The last line of the output says why: it is the child's error message, or the exception at
+        # the end of a traceback.
         text = output.replace(_HAS_COPY, b"").decode(errors="replace")
         raise StateError(text.strip().rpartition("\n")[2])
 
@@ -97,7 +102,7 @@ def _back_up(path: Path, copy: StateCopy) -> None:
 
 
 def main() -> None:
-    """Make the backup that the arguments of ``back_up_in_child`` describe."""
+    """Run the child process: make the backup that the command line describes."""
     path, source, target, cache_bytes, node_pid = sys.argv[1:]
     try:
         with in_background(int(node_pid)):

@@ -1,16 +1,18 @@
 """Scheduled backups: ``--backup-every``.
 
-All nodes have the same settings, and one of them makes the backup: a secondary, so that the primary
-is left to its clients. A child process (``backup_process.py``) writes each file, and checks it from
-its first byte to its last before it gets its name. It begins only if the disk's budget has room.
+All nodes have the same settings, but only one of them makes the backups. That is normally a
+secondary, so that the primary is left to its clients. A backup begins only if the disk has room for
+it. A child process (``backup_process.py``) writes it under a temporary name, and verifies all of it
+before it gets its final name.
 
-Rule: a clock that was wrong earlier must not stop backups. So dates in the future are ignored.
+Rule: a clock that was once set too far ahead must not stop backups. So a backup that is dated more
+than one interval into the future does not delay the next one.
 
-Between backups every node archives its log for point-in-time recovery (``log_retention.py``). So
-nothing is missing when another node takes over the backups. ``backup_folder.py`` says which backups
-are kept, and ``backup_command.py`` copies the newest one off the machine.
+Between backups, every node archives its log for point-in-time recovery (``log_retention.py``). So
+no log is missing when another node takes over the backups. ``backup_folder.py`` decides which
+backups are kept, and ``backup_command.py`` copies the newest one off the machine.
 
-Thread ``backups``.
+The work runs on the thread ``backups``.
 """
 
 from __future__ import annotations
@@ -57,11 +59,13 @@ log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 5.0
 RETRY_S: Final = 60.0
-CLOCK_SKEW_S: Final = 60.0  # between nodes that share a folder
+# A backup's date may be this far in the future and still count, because it may come from another
+# node that shares the folder and whose clock is ahead.
+CLOCK_SKEW_S: Final = 60.0
 
 
 class BackupHost(Protocol):
-    """What the schedule needs of its node."""
+    """The parts of a node that ``BackupSchedule`` uses."""
 
     settings: Settings
     clock: Clock
@@ -70,7 +74,7 @@ class BackupHost(Protocol):
     health: HealthMonitor
     statistics: Statistics
     peer_backups: PeerBackups
-    # The schedule sets these, for STATUS.
+    # ``BackupSchedule`` sets the next two fields, and STATUS reports them.
     backup_state: BackupState | None
     restorable_since_ms: int | None
 
@@ -84,24 +88,30 @@ class BackupSchedule:
         self._disk = host.machine.disk
         self._stopping = threading.Event()
         self._failed_s = -RETRY_S
-        self._made_s = float("-inf")  # when this node made the last one (monotonic)
+        self._made_s = float("-inf")  # the monotonic time of this node's last backup
         self._folder = BackupFolder(host.settings, host.node, host.machine)
-        self._backups: Sequence[Backup] = ()  # as last listed, the oldest first
+        # The folder's backups as last listed, the oldest first.
+        self._backups: Sequence[Backup] = ()
         self._is_on_data_disk = False
-        # Whether the folder's disk has been full at each poll since a backup last lacked room.
+        # Whether the backup disk has been full at every check since a backup last found no room on
+        # it.
         self._has_stayed_full = False
         self._command = BackupCommand(host.settings, host.node, host.clock)
-        self._good_unix_s: float | None = None  # as in ``BackupState``
+        # When the last good backup was made. With --backup-command, only a copied backup counts.
+        self._good_unix_s: float | None = None
 
     def start(self) -> None:
-        """Start the thread, if there is a schedule."""
-        with suppress(OSError):  # the budget deletes the archive when it needs the space
+        """Start the thread ``backups``, if ``--backup-every`` is set."""
+        # A failure here does no harm: leftover archived log is deleted anyway when the disk needs
+        # the space.
+        with suppress(OSError):
             if not self._settings.backup_every_s:
                 self._report_unused_archive()
             elif self._settings.backup_log_s == 0:
                 log_retention.remove_archive(self._disk)
         if self._settings.backup_every_s:
-            # Before the thread looks at the folder: if that hangs, the alerts must still fire.
+            # Publish an initial state before the thread first reads the backup folder. If that read
+            # hangs, the alerts for overdue backups must still fire.
             self._host.backup_state = BackupState(self._settings.backup_every_s)
             threading.Thread(target=self._run, name="backups", daemon=True).start()
 
@@ -109,7 +119,10 @@ class BackupSchedule:
         self._stopping.set()
 
     def _report_unused_archive(self) -> None:
-        """The archive stays, because ``--backup-every`` may only have been forgotten."""
+        """Log a warning if the node has archived log segments although it makes no backups.
+
+        The segments are not deleted, because ``--backup-every`` may only have been forgotten.
+        """
         if size_bytes := self._disk.measure_archive():
             log.warning(
                 "this node has %s of archived log, but no --backup-every. If no restore needs "
@@ -121,7 +134,7 @@ class BackupSchedule:
     # ---- Thread backups ----
 
     def _run(self) -> None:
-        with suppress(OSError):  # ``back_up_if_due`` reports a folder that is out of reach
+        with suppress(OSError):  # ``back_up_if_due`` reports an unreachable folder later
             self._draft.unlink(missing_ok=True)
             self._list_backups()
         self.update_state()
@@ -137,19 +150,23 @@ class BackupSchedule:
 
     @property
     def _draft(self) -> Path:
-        """The same for each attempt: a node that dies at it again and again would fill the disk."""
+        """The temporary path under which this node writes a backup.
+
+        It is the same for every attempt. Otherwise a node that crashed during each attempt would
+        fill the disk with partial files.
+        """
         return self._settings.backup_to / f"kv-{self._host.node.identity.member_id}.partial"
 
     def _list_backups(self) -> None:
-        """Look at the folder, and tell the other nodes what it has. Raises OSError."""
+        """List the backups in the folder, and announce them to the other nodes. Raises OSError."""
         self._backups = self._folder.list_backups()
         self._is_on_data_disk = is_same_disk(self._settings.backup_to, self._settings.data_dir)
         self._host.peer_backups.announce([each.known for each in self._backups if each.is_good])
 
     def back_up_if_due(self) -> None:
-        """Make a backup if this node should make one now. If that fails, STATUS says so."""
+        """Make a backup if one is due and it is this node's task. Set an alarm if that fails."""
         try:
-            # Even to look for the others may fail: the folder may be on another machine.
+            # ``is_due`` can fail too, because it reads the folder, which may be on another machine.
             if self.is_due() and is_backup_node(self._host.node.status()):
                 path = self.make_backup()
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
@@ -160,7 +177,8 @@ class BackupSchedule:
                 text += self._advise_on_room()
             self._host.health.set_alarm(Code.BACKUP_FAILS, text)
         else:
-            self._host.health.set_alarm(Code.BACKUP_FAILS, "")  # another node may have made it
+            # Clear the alarm even if this node has made no backup: another node may have made it.
+            self._host.health.set_alarm(Code.BACKUP_FAILS, "")
 
     def _advise_on_room(self) -> str:
         text = f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"
@@ -172,18 +190,22 @@ class BackupSchedule:
         return text
 
     def is_due(self) -> bool:
-        """Whether the newest backup is old enough. Another node may have made it."""
+        """Whether the folder has no backup, by any node, from the last ``--backup-every``."""
         every_s, now_s = self._settings.backup_every_s, time.time()
-        # The clock of a folder on another machine may be ahead, even by more than that.
+        # Check this node's own last backup by the monotonic clock first. File times come from the
+        # machine that has the folder, and its clock may be off by more than the backup interval.
         if self._host.clock.now_s() - self._made_s < every_s:
             return False
-        with suppress(FileNotFoundError):  # another node has just deleted one
+        with suppress(FileNotFoundError):  # another node has just deleted a listed backup
             paths = self._folder.list_paths()
             return all(abs(now_s - path.stat().st_mtime) >= every_s for path in paths)
         return False
 
     def make_backup(self) -> Path:
-        """Write a backup now, and remove those that are too many. Raises OSError or StateError."""
+        """Write a backup now, and delete the oldest ones beyond ``--backup-keep``.
+
+        Raises OSError or StateError.
+        """
         directory, draft = self._settings.backup_to, self._draft
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         draft.unlink(missing_ok=True)
@@ -213,7 +235,7 @@ class BackupSchedule:
         return path
 
     def _has_had_keys(self, draft: Path) -> bool:
-        """Whether the new backup or an earlier one of this cluster has keys."""
+        """Whether the new backup, or any earlier backup of this cluster, contains keys."""
         if read_header(draft).keys:
             return True
         known = chain((each.known for each in self._backups), self._host.peer_backups.list_all())
@@ -221,7 +243,11 @@ class BackupSchedule:
 
     @contextmanager
     def _make_room(self) -> Iterator[None]:
-        """Make room for the backup. On another disk it also needs a copy beside the data."""
+        """Reserve disk space for a new backup, and delete old backups if it would not fit.
+
+        Space is reserved on the data directory's disk even if the backup goes to another disk,
+        because the state is first copied within the data directory.
+        """
         size_bytes = self._disk.measure().state_bytes
         missing_bytes = self._missing_bytes(size_bytes)
         displaced = self._choose_displaced(size_bytes, missing_bytes) if missing_bytes else {}
@@ -232,9 +258,10 @@ class BackupSchedule:
             yield
 
     def _choose_displaced(self, size_bytes: int, missing_bytes: int) -> dict[Path, int]:
-        """Choose the old backups that make room for a new one, and return what each frees.
+        """Choose the old backups to delete so that a new one fits, with the bytes that each frees.
 
-        Raises NoRoomError if they would not suffice or may not go yet, or another OSError.
+        Raises NoRoomError if deleting would not free enough, or is not allowed yet. May also raise
+        another OSError.
         """
         chosen: dict[Path, int] = {}
         for path in self._folder.list_displaceable():
@@ -242,11 +269,13 @@ class BackupSchedule:
                 break
             if path != self._command.in_use and (freed_bytes := _bytes_freed_by_deleting(path)):
                 chosen[path] = freed_bytes
-        # Growth takes space twice if the data's own file is on this disk too.
+        # If backups were already deleted for an attempt that failed, delete more only as far as the
+        # data has grown since. The growth counts twice, because the state file may share this disk.
         growth_bytes = self._folder.growth_since_displacement(size_bytes)
         has_lost_room = growth_bytes is not None and missing_bytes > 2 * growth_bytes
-        # A disk that is full even without the new backup may be so for seconds only, because of
-        # another program. So several backups go only if it stays full until the next attempt.
+        # If the disk is full even without the new backup, another program may have filled it for
+        # just a few seconds. So delete more than one backup only if it stays full until the next
+        # attempt.
         has_stayed_full, self._has_stayed_full = self._has_stayed_full, self._is_disk_full()
         must_wait = len(chosen) > 1 and self._has_stayed_full and not has_stayed_full
         if sum(chosen.values()) < missing_bytes or has_lost_room or must_wait:
@@ -254,14 +283,14 @@ class BackupSchedule:
         return chosen
 
     def _is_disk_full(self) -> bool:
-        """Whether the folder's disk lacks space even without a new backup. Raises OSError."""
+        """Whether the backup folder's disk is full even without a new backup. Raises OSError."""
         if self._is_on_data_disk:
             return self._missing_bytes(0) > 0
         folder = self._settings.backup_to
         return bytes_free(folder) < floor_bytes(bytes_total(folder))
 
     def _missing_bytes(self, size_bytes: int) -> int:
-        """How much the folder's disk lacks for one more backup; 0 if that fits."""
+        """Return how many more free bytes the backup folder's disk needs for a backup, or 0."""
         if self._is_on_data_disk:
             return self._disk.missing_bytes(size_bytes, Purpose.BACKUP)
         await_freed()
@@ -271,7 +300,10 @@ class BackupSchedule:
     # ---- Retention ----
 
     def remove_expired(self) -> None:
-        """Delete the backups and the log that no restore needs, and update STATUS. Raises OSError."""
+        """Delete the backups and the archived log that no restore needs any more.
+
+        Also update the earliest restorable time, which STATUS reports. Raises OSError.
+        """
         self._list_backups()
         keep, others = self._settings.backup_keep, self._host.peer_backups.list_recent()
         oldest_unix_s = time.time() - keep * self._settings.backup_every_s
@@ -290,7 +322,8 @@ class BackupSchedule:
 
     def _delete_backups(self, backups: Sequence[Backup]) -> None:
         for each in backups:
-            if each.file.path != self._command.in_use:  # which goes with the next backup
+            # Skip the backup that --backup-command is still copying. It is deleted later.
+            if each.file.path != self._command.in_use:
                 with freed_in_steps(each.file.path):
                     each.file.path.unlink(missing_ok=True)
                     sync_directory(self._settings.backup_to)
@@ -298,12 +331,15 @@ class BackupSchedule:
             self._list_backups()
 
     def check_retention(self) -> None:
-        """Name the problem if the disk keeps less than the settings promise. Raises OSError."""
+        """Set alarms if the disk is too small for the backups and log that the settings ask for.
+
+        Raises OSError.
+        """
         health, settings = self._host.health, self._settings
         self._has_stayed_full = self._has_stayed_full and self._is_disk_full()
         size_bytes = max((each.file.size_bytes for each in self._backups), default=0)
         size_bytes = max(size_bytes, self._disk.last.state_bytes)
-        # Any node may have to make the backups.
+        # Count the backups even on a node that makes none now, because it may have to take over.
         count = settings.backup_keep if self._is_on_data_disk else 0
         archive_text = backups_text = ""
         is_short = self._lacks_room_for_backups()
@@ -323,7 +359,7 @@ class BackupSchedule:
         health.set_alarm(Code.BACKUPS_FEW, backups_text)
 
     def _lacks_room_for_backups(self) -> bool:
-        """Whether fewer than promised are kept, and the next one would not add to them."""
+        """Whether this node has fewer backups than ``--backup-keep``, and no room for one more."""
         is_few = 0 < len(self._backups) < self._settings.backup_keep
         if not (is_few and is_backup_node(self._host.node.status())):
             return False
@@ -336,16 +372,20 @@ class BackupSchedule:
         """Start ``--backup-command`` for the newest backup, if that is this node's task."""
         if not self._settings.backup_command:
             return
-        # Its maker copies a new backup even after a failover: no other node may have the file.
+        # The node that made a backup copies it, even if another node has taken over the backups
+        # since. No other node may have the file.
         is_maker = self._host.clock.now_s() - self._made_s < self._settings.backup_every_s
         is_responsible = is_maker or is_backup_node(self._host.node.status())
-        with suppress(OSError):  # the backup's age shows a folder that stays out of reach
+        # If the folder stays unreachable, that shows in the growing age of the last good backup.
+        with suppress(OSError):
             self._command.run_if_due(self._newest_backup() if is_responsible else None)
 
     def update_state(self) -> None:
-        """Publish the last good backup and any failure, for STATUS and the metrics."""
+        """Publish the time of the last good backup, and any failure, for STATUS and the metrics."""
         host, has_command = self._host, bool(self._settings.backup_command)
-        with suppress(OSError):  # then the last known backup keeps aging
+        # If the folder can't be read, keep the last known time, so that the reported age keeps
+        # growing.
+        with suppress(OSError):
             if has_command:
                 self._good_unix_s = _made_unix_s(self._command.last_copied())
             else:
@@ -367,7 +407,11 @@ class BackupSchedule:
 
 
 def _bytes_freed_by_deleting(path: Path) -> int:
-    """A file with a second name frees nothing, and a compressed one less than its size."""
+    """Return how much disk space deleting this file would free.
+
+    That is nothing if the file has another hard link, and less than its size if the file system
+    compresses it.
+    """
     status = path.lstat()
     if status.st_nlink > 1:
         return 0
@@ -375,6 +419,6 @@ def _bytes_freed_by_deleting(path: Path) -> int:
 
 
 def _made_unix_s(name: str) -> float | None:
-    """Like ``named_unix_s``, but None for a date in the future."""
+    """Return the Unix time in a backup's file name; None if it has none, or is in the future."""
     unix_s = named_unix_s(name)
     return unix_s if unix_s is not None and unix_s <= time.time() + CLOCK_SKEW_S else None

@@ -1,4 +1,4 @@
-"""Which node makes the scheduled backups, which ones the nodes have, and their state for STATUS."""
+"""Which node makes the scheduled backups, which backups each node has, and what STATUS shows."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from raft.core.membership import Member
 from raft.node import RaftNode
 from raft.status import NodeStatus
 
-BACKUPS_MESSAGE: Final = b"BACKUPS"  # the app message type
-ANNOUNCEMENT_S: Final = 30.0  # how long one holds
+BACKUPS_MESSAGE: Final = b"BACKUPS"  # the type of the message in which a node lists its backups
+# A node's announcement of its backups counts as recent for this long.
+ANNOUNCEMENT_S: Final = 30.0
 
 
 def is_backup_node(status: NodeStatus) -> bool:
@@ -23,10 +24,11 @@ def is_backup_node(status: NodeStatus) -> bool:
 
 
 def backup_member(status: NodeStatus) -> Member | None:
-    """The member that makes the backups now: of those that this node reaches, the first follower.
+    """Return the member that should make the backups now; None if this node is not serving.
 
-    Never a permanent learner: those that serve local applications may have no ``--backup-every``.
-    Nor the witness, which has no data.
+    It is the follower with the lowest member id among those that this node can reach, or the leader
+    if there is no such follower. It is never the witness, which has no data. Nor is it a permanent
+    learner, which may be running beside an application without ``--backup-every``.
     """
     if not status.is_serving:
         return None
@@ -37,19 +39,23 @@ def backup_member(status: NodeStatus) -> Member | None:
 
 
 class KnownBackup(NamedTuple):
-    """A scheduled backup of any node. They sort from the oldest to the newest."""
+    """A scheduled backup of any node. These tuples sort from the oldest backup to the newest."""
 
-    applied_index: int  # of its last entry
+    applied_index: int  # the index of the last log entry that the backup includes
     name: str
-    unix_ms: int  # when that entry was written
+    unix_ms: int  # the Unix time of the last log entry that the backup includes
 
 
 class PeerBackups:
-    """The backups that the other nodes have, in folders that this node may not see. Any thread."""
+    """The backups that the other nodes have announced. Any thread may use it.
+
+    Nodes announce their backups because each may have a folder that the others can't see.
+    """
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
-        self._lists: dict[bytes, tuple[float, list[KnownBackup]]] = {}  # by member, with its time
+        # Each member's latest list of backups, with the time at which it arrived, by member id.
+        self._lists: dict[bytes, tuple[float, list[KnownBackup]]] = {}
 
     def announce(self, backups: Sequence[KnownBackup]) -> None:
         """Tell the other nodes of this node's backups. Call it every few seconds."""
@@ -65,24 +71,35 @@ class PeerBackups:
         self._lists[member_id] = self._node.clock.now_s(), backups
 
     def list_all(self) -> list[KnownBackup]:
-        """The backups that any node has had last. The log must stay for them while it is silent."""
+        """Return the backups that the other nodes last announced, however long ago that was.
+
+        A node that has gone silent may still have its backups, so the archived log that follows
+        them must be kept.
+        """
         return [each for _, backups in self._lists.copy().values() for each in backups]
 
     def list_recent(self) -> list[KnownBackup]:
-        """The backups of the nodes that were heard lately. Those of a silent node may be lost."""
+        """Return the backups that other nodes have announced within the last ANNOUNCEMENT_S.
+
+        The backups of a silent node may be lost, so they are no reason to delete this node's own.
+        """
         oldest_s = self._node.clock.now_s() - ANNOUNCEMENT_S
         lists = self._lists.copy().values()
         return [each for heard_s, backups in lists if heard_s > oldest_s for each in backups]
 
 
 class BackupState(NamedTuple):
-    """What this node knows from its backup folder. Thread ``backups`` replaces it as a whole."""
+    """The state of the scheduled backups as this node sees it, for STATUS and the metrics.
+
+    The thread ``backups`` publishes a new tuple after each check.
+    """
 
     every_s: float
-    node_id: str | None = None  # of the node that makes the backups now
-    # When the last good backup was made: with --backup-command, the last one that it has copied.
+    node_id: str | None = None  # the name of the node that makes the backups now
+    # When the last good backup was made. With --backup-command, only a backup that the command has
+    # copied counts as good.
     good_unix_s: float | None = None
-    has_failed: bool = False  # this node's last backup, or its --backup-command
+    has_failed: bool = False  # whether this node's last backup or its --backup-command has failed
 
     @property
     def age_s(self) -> float | None:
@@ -90,7 +107,7 @@ class BackupState(NamedTuple):
         return None if self.good_unix_s is None else max(0.0, time.time() - self.good_unix_s)
 
     def status_fields(self) -> dict[str, object]:
-        """The value of ``backup`` in STATUS."""
+        """Return the value of the field ``backup`` in the reply to STATUS."""
         age_s = self.age_s
         return {
             "every_seconds": round(self.every_s),

@@ -1,12 +1,12 @@
 """Rolls a backup forward by replaying the log entries that follow it.
 
-A backup from a lone survivor is the last resort: without a majority a node applies nothing more,
-because it can't know which of its last entries are committed. But each of them may have been
-acknowledged, so that backup applies them all. Point-in-time recovery
-(``kvstore/backups/point_in_time.py``) stops earlier.
+This has two uses. Point-in-time recovery (``kvstore/backups/point_in_time.py``) replays the log up
+to a chosen time. The other use is the last resort after a cluster has lost its majority: a backup
+from one surviving node. That node applies no more entries, because it can't know which of its last
+entries are committed. But any of them may have been acknowledged to a client, so all of them are
+replayed into the backup.
 
-The manager does this on its own machine, to a file. The nodes are not changed.
-``kvstore/persistence/state_db.py`` reads and writes the file.
+The cluster manager does the replay on its own machine, into a file. The nodes are not changed.
 """
 
 from __future__ import annotations
@@ -24,15 +24,16 @@ from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries
 from raft.storage.disk import create_owner_only_file, sync
 
-# Changes a state, and returns the header of the result.
+# A function that modifies a store, given with its header, and returns the updated header.
 StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]
 
 
 def apply_log(backup: Path, batches: Iterable[bytes]) -> None:
-    """Replace the state in ``backup`` by the one after these entries, which follow on it.
+    """Apply log entries to the state in the file ``backup``, and overwrite it with the result.
 
-    Takes as much memory as the state, and three times its size on the disk. Raises ValueError if
-    the entries don't fit, NewerProgramNeededError, StateDbError or OSError.
+    ``batches`` are the encoded entries that directly follow the backup's last one. This takes as
+    much memory as the state, and three times its size on the disk. Raises ValueError if the entries
+    do not continue the backup. Also raises NewerProgramNeededError, StateDbError or OSError.
     """
 
     def apply_all(header: StateHeader, store: KeyValueStore) -> StateHeader:
@@ -45,7 +46,10 @@ def apply_log(backup: Path, batches: Iterable[bytes]) -> None:
 
 
 def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None:
-    """Apply ``change`` to a backup, or to the empty state, and write the result to ``to``."""
+    """Load ``backup``, call ``change`` on its state, and write the result as a backup to ``to``.
+
+    If ``backup`` is None, start from the empty state.
+    """
     with (
         TemporaryDirectory(dir=to.parent, prefix=f"{to.name}.") as directory,
         closing(StateDb(Path(directory), fsync=False)) as state,

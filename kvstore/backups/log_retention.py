@@ -1,12 +1,15 @@
 """Retention of the archived log for point-in-time recovery: ``--backup-log``.
 
-The write-ahead log archives its own segments (``raft/storage/log_archive.py``), at no cost to
-writes.
+The Raft log keeps its old segments as an archive instead of deleting them
+(``raft/storage/log_archive.py``). A restore starts from a backup, and replays the archived log from
+there. This module deletes the segments that no restore needs any more.
 
-Rule 1: expired segments are deleted, unless a restore to the start of the retention period needs
-them. So while no backups can be made, the log since the last one stays. The backups of all nodes count.
-Rule 2: the disk's budget may delete segments sooner (``kvstore/persistence/disk_budget.py``). That is a
-problem until no restore would need them.
+Rule 1: a segment that is older than the retention period is deleted, unless a restore to the start
+of that period needs it. Such a restore may start from a backup of any node. So while no backups can
+be made, all log since the last backup is kept.
+Rule 2: if the disk is short of space, segments are deleted sooner
+(``kvstore/persistence/disk_budget.py``). The node then reports LOG_ARCHIVE_SHORT until those
+segments would have expired anyway.
 """
 
 from __future__ import annotations
@@ -22,21 +25,24 @@ from raft.storage.log_archive import archived_ranges
 
 
 def retention_s(settings: Settings) -> float:
-    """How far back the settings promise to restore."""
+    """Return the retention period: how many seconds back a restore must be able to go."""
     return settings.backup_log_s or settings.backup_every_s * settings.backup_keep
 
 
 def remove_expired_segments(
     settings: Settings, clock: ClusterClock, disk: DataDisk, backups: Sequence[KnownBackup]
 ) -> None:
-    """Remove what no restore needs any more. Raises OSError.
+    """Delete the archived log segments that no restore within the retention period needs.
 
-    Age is measured in the cluster's time: a clock that jumps removes nothing.
+    The period is measured by the cluster's clock, so a jump of this machine's clock deletes
+    nothing. Raises OSError.
     """
     if not clock.is_synchronized:
         return
     oldest_ms = clock.now_ms() + clock.agreed_offset_ms - int(1000 * retention_s(settings))
-    newest = sorted({*backups})[-settings.backup_keep :]  # a silent node's older ones do not count
+    # Ignore backups that have expired and are not among the --backup-keep newest. A node that has
+    # gone silent would otherwise keep them in the list for ever.
+    newest = sorted({*backups})[-settings.backup_keep :]
     backups = [each for each in backups if each in newest or each.unix_ms > oldest_ms]
     oldest = min(backups, key=lambda base: base.unix_ms, default=None)
     before = (base for base in backups if base.unix_ms <= oldest_ms)
@@ -45,18 +51,21 @@ def remove_expired_segments(
         disk.forget_cut(needed.applied_index + 1)
     ranges = archived_ranges(settings.data_dir)
     unneeded = [each for each in ranges if needed is None or each.end <= needed.applied_index + 1]
-    # The date of a file is from this host's clock, which may have been ahead. So all segments go that
-    # precede an expired one, or an expired backup.
+    # A segment's file time comes from this host's clock, which may have been ahead, so an old
+    # segment can look new. Therefore a segment also counts as expired if a later segment has
+    # expired, or if it precedes a backup from before the retention period.
     is_before_period = needed is not None and needed.unix_ms < oldest_ms
     while unneeded and not is_before_period and unneeded[-1].written_ms() >= oldest_ms:
         unneeded.pop()
     for segment_range in unneeded:
         segment_range.path.unlink(missing_ok=True)
-    disk.measure_archive()  # or the freed space would count twice
+    # Measure the archive again. Otherwise the deleted segments would count both as free space and
+    # as archive that can still be deleted.
+    disk.measure_archive()
 
 
 def remove_archive(disk: DataDisk) -> None:
-    """Remove the whole archive, because of ``--backup-log no``. Raises OSError."""
+    """Delete all archived log segments, as ``--backup-log no`` asks. Raises OSError."""
     for segment_range in archived_ranges(disk.directory):
         segment_range.path.unlink(missing_ok=True)
     if disk.archive_cut is not None:
@@ -64,10 +73,12 @@ def remove_archive(disk: DataDisk) -> None:
 
 
 def promised_archive_bytes(disk: DataDisk, settings: Settings) -> int:
-    """What the archive would take for the whole retention period. Raises OSError.
+    """Estimate the size of an archived log that covers the whole retention period.
 
-    It goes by the log since the first cut, or else by what is there. It may reach back to the backup
-    before that period.
+    If no segment was deleted for lack of space, this is the archive's present size. Otherwise it is
+    extrapolated from the rate at which log was written since the first deleted segment. One backup
+    interval is added to the period, because a restore starts from the backup before it. Raises
+    OSError.
     """
     kept_bytes = disk.measure_archive()
     if (cut := disk.archive_cut) is None:

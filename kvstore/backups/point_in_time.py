@@ -1,10 +1,10 @@
 """Point-in-time recovery: rebuilds a past state from a backup and the archived log.
 
-Points in time are in Unix milliseconds. Log entries have a timestamp in cluster time, and the state
-says how far Unix time was ahead of that. The state at a given time has exactly the writes whose
-timestamps are not later.
+Points in time are in Unix milliseconds. Log entries have their timestamps in *cluster time*, a
+clock that nobody can set, and the state records the offset from that clock to Unix time. The state
+at a given time includes exactly the writes whose timestamps are not later than that time.
 
-The manager uses this on its own machine. Nodes may keep running, and are not affected.
+The cluster manager runs this on its own machine. Nodes may keep running, and are not affected.
 """
 
 from __future__ import annotations
@@ -37,28 +37,29 @@ from raft.storage.log_archive import (
 )
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
-# A deletion is reported if it removed at least this share of all keys, and this many; or if
-# it was a flush that left no key.
+# A replay points out a large deletion to the operator. A write counts as one if it removed at least
+# this share of all keys and at least this many keys, or if it was a flush that left no key.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
-# Begins the names of a cluster's backups until it has keys, and sorts before every date. So a
-# cluster that was started empty by mistake does not put the newest backup into a bucket.
+# A backup's name gets this prefix as long as the cluster has never had a backup with keys. It sorts
+# before every dated name. So if a cluster is started empty by mistake, its empty backup does not
+# look like the newest one in the bucket that backups are copied to.
 EMPTY_PREFIX: Final = "kv-0_empty_"
 _NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION", b"ONCE"}
 
 
 class BaseBackup(NamedTuple):
-    """A state from which a restore can start."""
+    """A state from which a restore can start to replay the log: a backup, or the empty state."""
 
-    applied_index: int  # of its last entry
-    unix_ms: int  # when that was written
-    path: Path | None = None  # of the backup; None: the state before the first entry
+    applied_index: int  # the index of the last log entry that the state includes
+    unix_ms: int  # the Unix time of the last log entry that the state includes
+    path: Path | None = None  # the backup's file; None for the empty state before the first entry
 
     @classmethod
     def of(cls, path: Path, header: StateHeader) -> BaseBackup:
-        """The base for the backup at ``path`` with this header."""
+        """Describe the backup at ``path``, whose header is ``header``."""
         unix_ms = header.last_stamp_ms + header.cluster_level.clock_offset_ms
         return cls(header.applied_index, unix_ms, path)
 
@@ -79,7 +80,7 @@ class LogGapError(Exception):
 
 
 class CommitUnconfirmedError(LogGapError):
-    """The available logs are a minority's, and can't show which writes were committed."""
+    """Too few nodes' logs are available to tell which writes were committed."""
 
 
 class WriteSummary(NamedTuple):
@@ -87,7 +88,7 @@ class WriteSummary(NamedTuple):
 
     unix_ms: int
     commands: str
-    keys: int = 0  # that it deleted
+    keys: int = 0  # how many keys the write deleted
     keys_before: int = 0
 
 
@@ -95,17 +96,19 @@ class ClusterHistory(NamedTuple):
     """The logs and backups that were found for one cluster."""
 
     cluster_id: str
-    logs: Sequence[MemberLog]  # the best first
-    bases: Sequence[BaseBackup]  # the oldest first
-    end_ms: int  # the latest time that the end of the log covers
-    members: Collection[MemberId]  # that have these logs
-    committed_index: int  # what the best log has up to there was committed for sure
-    saved: StateHeader  # of the state that the member with the best log has saved
-    # The running cluster has confirmed that no committed write is missing.
+    logs: Sequence[MemberLog]  # one for each member, the most up-to-date log first
+    bases: Sequence[BaseBackup]  # the states from which a restore can start, the oldest first
+    # The latest time that can be restored: the present for the newest cluster, and the time of the
+    # last write for an older one.
+    end_ms: int
+    members: Collection[MemberId]  # the members whose logs were found
+    committed_index: int  # the entries of ``logs[0]`` up to this index are known to be committed
+    saved: StateHeader  # the header of the state file that belongs to ``logs[0]``
+    # True if the running cluster has confirmed that these logs lack no committed write.
     is_confirmed: bool = False
 
     def last_membership(self) -> Membership:
-        """The members at the end of the log. Raises DataDirError, ValueError or OSError."""
+        """Return the log's final membership. Raises DataDirError, ValueError or OSError."""
         for segment_range in reversed([*ranges_after(self.logs, self.saved.applied_index)]):
             for entry in reversed(read_range(segment_range)):
                 if entry.kind is EntryKind.MEMBERSHIP:
@@ -113,12 +116,18 @@ class ClusterHistory(NamedTuple):
         return Membership.decode(self.saved.membership) if self.saved.membership else Membership()
 
     def needs_confirmation(self, unix_ms: int) -> bool:
-        """Whether only the running cluster can tell which writes up to this time were committed."""
+        """Whether a restore to ``unix_ms`` has to ask the running cluster what was committed.
+
+        That is so if the time is after the saved state, and the logs are not those of a majority.
+        """
         saved_ms = self.saved.last_stamp_ms + self.saved.cluster_level.clock_offset_ms
         return saved_ms <= unix_ms and not self.last_membership().has_quorum(self.members)
 
     def has_entry(self, term: int, index: int) -> bool:
-        """Whether the log has this committed entry. Raises DataDirError or OSError."""
+        """Whether the logs contain the committed entry with this term and index.
+
+        Raises DataDirError or OSError.
+        """
         return index <= self.committed_index or term_at(self.logs, index) == term
 
     def spans(self) -> list[RestorableTimeRange]:
@@ -128,7 +137,7 @@ class ClusterHistory(NamedTuple):
         last_index = self.logs[0].last[1]
         for index, unix_ms, _ in self.bases:
             if index <= reached:
-                continue  # it is within the last span
+                continue  # this backup lies within the previous time range
             reached, segment_range = index, None
             for segment_range in ranges_after(self.logs, index):
                 reached = segment_range.end - 1
@@ -139,14 +148,17 @@ class ClusterHistory(NamedTuple):
         return spans
 
     def base_backup_for_time(self, unix_ms: int) -> BaseBackup | None:
-        """The base from which a restore to this time starts; None if the time is not covered."""
+        """Return the backup from which a restore to ``unix_ms`` starts; None if none can."""
         if not any(begin <= unix_ms <= end for begin, end in self.spans()):
             return None
         return [base for base in self.bases if base.unix_ms <= unix_ms][-1]
 
 
 class Replay:
-    """Replays the log on a base up to a target time, and records notable writes on the way."""
+    """Replays the log on top of a backup, up to a target time.
+
+    On the way it records the writes that help an operator to check the choice of that time.
+    """
 
     def __init__(
         self,
@@ -155,16 +167,23 @@ class Replay:
         unix_ms: int,
         progress: Callable[[int], object],
     ) -> None:
-        """``progress`` is called periodically with the time reached."""
+        """``progress`` is called after each log segment, with the Unix time reached so far."""
         self._history, self._base, self._unix_ms = history, base, unix_ms
         self._progress = progress
-        self.last_large_deletion: WriteSummary | None = None  # that the restored state includes
+        # The last write before the target time that deleted a large share of the keys.
+        self.last_large_deletion: WriteSummary | None = None
         self.first_excluded_write: WriteSummary | None = None
-        self.certain_ms = 0  # the latest time seen that needs no confirmation; 0: none
-        self.first_uncertain_write: WriteSummary | None = None  # that this time leaves out
+        # The latest time so far up to which all writes are known to be committed; 0 if there is
+        # none.
+        self.certain_ms = 0
+        # The first client write after ``certain_ms``. A restore to that time would lose it.
+        self.first_uncertain_write: WriteSummary | None = None
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
-        """Apply the log to the base. Raises LogGapError, ValueError, NewerProgramNeededError, OSError."""
+        """Apply the log to ``store`` up to the target time, and return the updated header.
+
+        Raises LogGapError, ValueError, NewerProgramNeededError or OSError.
+        """
         for segment_range in ranges_after(self._history.logs, self._base.applied_index):
             entries = read_range(segment_range)
             for at, entry in enumerate(entries):
@@ -197,10 +216,12 @@ class Replay:
         return header
 
     def _ends_at_last_committed(self, header: StateHeader, store: KeyValueStore) -> bool:
-        """Whether a minority's logs confirm no more than ``store`` has, and that has the target time.
+        """Whether the replay should end here, at the last entry that is known to be committed.
 
-        Later writes of the same millisecond may be missing then. No time can name a point between
-        them, and to refuse this one would cost a committed write.
+        That is so if only a minority's logs are available, and this entry has exactly the target
+        time. Later writes of the same millisecond are then left out, because they may not be
+        committed. The alternative is to refuse this target time. But the operator would then have
+        to choose an earlier millisecond, and would lose this committed write.
         """
         is_last = store.applied_index == self._history.committed_index
         return is_last and _last_unix_ms(store) == self._unix_ms and not self._has_quorum(header)
@@ -210,19 +231,22 @@ class Replay:
             self.first_uncertain_write = WriteSummary(entry_ms, commands)
 
     def _has_quorum(self, header: StateHeader) -> bool:
-        """Whether nothing was committed that is not in one of the logs."""
+        """Whether the logs are those of a majority, so that every committed entry is in one."""
         return Membership.decode(header.membership).has_quorum(self._history.members)
 
     def _check_committed(self, header: StateHeader, index: int) -> None:
-        # One node alone may have entries that the others have replaced. It knows only when it has
-        # saved its state, or the cluster has confirmed them.
+        # A minority's logs may end with entries that were never committed, and that a later leader
+        # has replaced. Their entries are certain only up to ``committed_index``: as far as the node
+        # has saved its state, or the running cluster has confirmed them.
         if index > self._history.committed_index and not self._has_quorum(header):
             raise CommitUnconfirmedError(
                 "it is not sure yet that the last writes before that moment were committed"
             )
 
     def _record_first_excluded(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
-        chunks = ChunkAssembler(store.parts.saved())  # a copy, which goes on
+        # Looking ahead must not change the store, so reassemble long commands in a copy of its
+        # chunks.
+        chunks = ChunkAssembler(store.parts.saved())
         for entry in entries:
             joined = chunks.reassemble(entry, with_timestamp)
             if commands := _client_command_names(joined):
@@ -244,7 +268,7 @@ def _last_unix_ms(store: KeyValueStore) -> int:
 
 
 def _entry_unix_ms(entry: Entry, store: KeyValueStore) -> int:
-    """The Unix time of ``entry``, which must be the next one for ``store``."""
+    """Return the Unix time of ``entry``, which must be the next entry for ``store`` to apply."""
     timestamp_ms = payload_timestamp(entry.data) if entry.kind is EntryKind.COMMAND else 0
     return max(timestamp_ms, store.last_stamp_ms) + store.cluster_level.clock_offset_ms
 
@@ -270,7 +294,7 @@ def _client_command_names(entry: Entry) -> str:
 
 
 def _find_files_named(directories: Iterable[Path], pattern: str) -> Iterator[Path]:
-    """The files of this name in these directories, and in those up to two levels below."""
+    """Yield the paths that match ``pattern`` in these directories, or up to two levels below."""
     found = (
         path.resolve()
         for directory in directories
@@ -283,9 +307,10 @@ def _find_files_named(directories: Iterable[Path], pattern: str) -> Iterator[Pat
 def find_histories(
     directories: Sequence[Path], now_ms: int, warn: Callable[[str], object]
 ) -> list[ClusterHistory]:
-    """The histories of all clusters with node data in these directories, oldest first.
+    """Find the logs and backups of each cluster that has node data in these directories.
 
-    ``warn`` is called for each directory that can't be used.
+    The cluster that was written to last comes last. ``warn`` is called for each data directory that
+    can't be used.
     """
     members: defaultdict[str, dict[MemberId, MemberLog]] = defaultdict(dict)
     written_ms: defaultdict[str, int] = defaultdict(int)
@@ -333,7 +358,8 @@ def find_histories(
                 cluster_id,
                 logs,
                 its_bases,
-                # The others were followed by this one.
+                # Only the newest cluster's history reaches to the present. Each older one was
+                # replaced, so its history ends with its last write.
                 now_ms if cluster_id == in_order[-1] else written_ms[cluster_id],
                 best_first,
                 saved_index[best],
@@ -354,7 +380,7 @@ def _saved_header(path: Path) -> StateHeader:
 def _scheduled_backups(
     directories: Sequence[Path], members: Mapping[str, Mapping[MemberId, MemberLog]]
 ) -> defaultdict[str, list[BaseBackup]]:
-    """The scheduled backups by cluster."""
+    """Return the scheduled backups in these directories, by cluster id."""
     found: defaultdict[str, list[BaseBackup]] = defaultdict(list)
     for path in _find_files_named(directories, _SCHEDULED):
         owner = path.stem.removeprefix("kv-").partition("-")[2]
@@ -363,8 +389,8 @@ def _scheduled_backups(
         try:
             header = read_header(path)
         except (StateDbError, OSError):
-            continue  # another user's, or it was removed just now
-        # An older version wrote it if it has no owner.
+            continue  # the file belongs to another user, or was just deleted
+        # Older versions put no cluster id into the file name. Then go by the backup's members.
         found[owner or _owning_cluster(header, members)].append(BaseBackup.of(path, header))
     return found
 
@@ -372,7 +398,7 @@ def _scheduled_backups(
 def _owning_cluster(
     header: StateHeader, members: Mapping[str, Mapping[MemberId, MemberLog]]
 ) -> str:
-    """The cluster of a backup, by its members; "" if it is none of these."""
+    """Return the id of the cluster that shares a member with this backup; "" if none does."""
     with suppress(ValueError):
         theirs = {member.member_id for member in Membership.decode(header.membership).members}
         return next((cluster_id for cluster_id, its in members.items() if theirs & its.keys()), "")
@@ -380,10 +406,10 @@ def _owning_cluster(
 
 
 class ManualBackups(NamedTuple):
-    """The backups that were made manually, under any name."""
+    """The backups that were made by hand rather than on schedule. They may have any name."""
 
     headers: Mapping[Path, StateHeader]
-    damaged: Sequence[Path]  # and those that can't be read
+    damaged: Sequence[Path]  # files that are damaged backups, or can't be read
 
 
 def find_manual_backups(directories: Sequence[Path]) -> ManualBackups:
@@ -403,9 +429,10 @@ def find_manual_backups(directories: Sequence[Path]) -> ManualBackups:
 
 
 def _is_committed_prefix(header: StateHeader, logs: Sequence[MemberLog]) -> bool:
-    """Whether all that a backup has was committed, as far as the logs know.
+    """Whether a backup contains only committed entries, as far as the logs can tell.
 
-    One that was saved from a single node may have entries that the others have replaced.
+    A backup that was taken from a lone surviving node may include uncommitted entries, which the
+    other nodes have replaced since.
     """
     if header.applied_index > logs[0].last[1]:
         return False
@@ -416,7 +443,10 @@ def _is_committed_prefix(header: StateHeader, logs: Sequence[MemberLog]) -> bool
 
 
 def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
-    """The last backups before ``unix_ms``. Scheduled ones are chosen by their names alone."""
+    """Return each cluster's last scheduled backup before ``unix_ms``, and a few manual ones.
+
+    Scheduled backups are chosen by the date in their names, without reading them.
+    """
     target = datetime.fromtimestamp(unix_ms / 1000, UTC)
     end = f"kv-{target:%Y%m%dT%H%M%SZ}"
     found = sorted(_find_files_named(directories, _SCHEDULED), key=lambda path: path.name)
@@ -432,7 +462,7 @@ def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
 
 
 def _empty_base_backup(logs: Sequence[MemberLog]) -> Iterator[BaseBackup]:
-    """The state before the first entry, if some log still begins there."""
+    """Yield the empty state as a starting point for restores, if a log still begins at entry 1."""
     for segment_range in ranges_after(logs, 0):
         for entry in read_range(segment_range):
             if entry.kind is EntryKind.COMMAND:
