@@ -1,1 +1,1 @@
-"""Health checks: pure functions that derive the list of problems, which every tool only displays."""
+"""Health checks: pure functions that derive the one list of problems that all tools display."""

@@ -1,11 +1,11 @@
-"""A cluster's health as a tool sees it, from the reports of all nodes.
+"""A cluster's health as a tool such as ``kv-cluster status`` sees it, after asking every node.
 
-The primary of the highest term decides who belongs to the cluster and who votes. Every voter's view
-counts for the links. The tool has asked each node itself, so it knows best which ones answer, and
-whether the cluster serves. All other problems are those that the nodes report.
+The primary of the highest term says who belongs to the cluster and who votes. Each voter says which
+other nodes it can reach. The tool itself judges which nodes answer and whether the cluster serves,
+because it has asked them all. All other problems are taken from the nodes' own reports.
 
-Rule: a node is down only if neither the tool nor another node hears it. But only a node that has
-answered the tool counts toward the failures that are tolerated.
+Rule: a node is reported as down only if neither the tool nor any other node can reach it. But the
+number of failures that the cluster tolerates counts only the nodes that have answered the tool.
 """
 
 from __future__ import annotations
@@ -42,38 +42,46 @@ _DISK_SPACE: Final = (Code.DISK_FULL, Code.DISK_STUCK)
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """A snapshot of the cluster's status, as seen from here."""
+    """The cluster's status at one moment, as seen by a tool that has asked every node."""
 
     healthy: bool  # a majority of the voters follows a primary that serves
-    primary: str | None  # its node id
+    primary: str | None  # the primary's node id; None if no primary was found
     failures_tolerated: int  # this many more voters may fail now
     cluster_id: str | None
     nodes: tuple[NodeReport, ...]
-    members: tuple[MemberReport, ...]  # empty if there is no primary to name them
-    flaws: tuple[str, ...] = ()  # what is wrong, a sentence each; empty before ``with_flaws``
-    stranger: str = ""  # where this cluster is, if it is not the one that was asked for
-    problems: tuple[Problem, ...] = ()  # the worst first; empty before ``with_flaws``
+    members: tuple[MemberReport, ...]  # the members that the primary lists; empty without a primary
+    # One sentence for each warning or critical problem of particular nodes. ``with_flaws`` sets it.
+    flaws: tuple[str, ...] = ()
+    # If another cluster has answered at this cluster's ports, a sentence that says which one; else
+    # "".
+    stranger: str = ""
+    problems: tuple[Problem, ...] = ()  # all problems, the worst first; ``with_flaws`` sets it
 
     @property
     def degraded(self) -> bool:
-        """The cluster serves, but a node is missing, lags, or complains."""
+        """Whether the cluster serves, although a node is missing, lags, or reports a problem."""
         return self.healthy and bool(self.flaws)
 
     @property
     def is_known(self) -> bool:
         """Whether the status is known: false if nodes answer, but all refuse access."""
-        # The witness lacks a password that was set by ACL SETUSER.
+        # Ignore the witness. It has no data, so it does not know passwords that were set by ACL
+        # SETUSER, and may refuse a login that the other nodes accept.
         tells = any(node.role and not node.witness for node in self.nodes)
         return tells or not any(node.locked and not node.witness for node in self.nodes)
 
     @property
     def is_unreachable(self) -> bool:
-        """Whether no node answers, and others may run of which nothing is known here."""
+        """Whether no node answers, and the tool manages none of their processes.
+
+        The cluster's state is then unknown: its nodes may be running where the tool can't reach
+        them.
+        """
         return not any(node.alive or node.managed or node.overloaded for node in self.nodes)
 
     @property
     def unknown_reason(self) -> str:
-        """Why the cluster may serve although too few nodes have answered; "" if nothing suggests it."""
+        """Why the cluster may be serving although too few nodes have answered the tool; else ""."""
         heard = [node.node_id for node in self.nodes if node.heard_by and not node.learner]
         if self.primary:
             serves = heard and not self.healthy and self.node(self.primary).serving
@@ -110,12 +118,15 @@ class ClusterStatus:
 
     @property
     def outage_reason(self) -> str:
-        """Why a cluster that is not ``healthy`` is not known to serve."""
+        """A sentence that says why the cluster does not serve, or may not. For an unhealthy one."""
         return outage(self).text
 
     @property
     def cut_links(self) -> dict[tuple[str, str], str]:
-        """Why the first voter can't reach the second, for pairs of voters that both answer."""
+        """Map each pair of voters (a, b) where a can't reach b to the reason.
+
+        Only voters that have answered the tool are included.
+        """
         voters = [node for node in self.nodes if node.voter and not node.problem]
         return {
             (node.node_id, other.node_id): node.unreachable[other.node_id]
@@ -132,7 +143,11 @@ class ClusterStatus:
 
     @property
     def empty_nodes(self) -> list[str]:
-        """The names of the members that run without their data, while there is no primary to add them."""
+        """The names of the members that run with an empty data directory and can't rejoin.
+
+        They can't rejoin while the cluster has no majority, because only a primary could add them.
+        If the majority is not lost, the list is empty.
+        """
         missed = {name for node in self.nodes if node.cluster_id for name in node.unreachable}
         unjoined = (
             node.node_id
@@ -144,7 +159,11 @@ class ClusterStatus:
 
     @property
     def stranded_reason(self) -> str:
-        """Why the witness and the other nodes that run are not enough, and what to do; else ""."""
+        """A sentence that says why the cluster is stranded, and what to do; "" if it is not.
+
+        A cluster is stranded if the running nodes are a majority only with the witness, which has
+        no data, and the one node that has the newest data is missing.
+        """
         reports = (
             (node, each)
             for node in self.nodes
@@ -165,7 +184,7 @@ class ClusterStatus:
 
     @property
     def committed(self) -> int:
-        """The highest entry that is known to be committed in this cluster."""
+        """The highest commit index that any node of this cluster has reported."""
         return max((node.commit_index or 0 for node in self.nodes if not node.problem), default=0)
 
     @property
@@ -174,12 +193,12 @@ class ClusterStatus:
 
     @property
     def data_voters(self) -> list[str]:
-        """The names of the voters that have the data."""
+        """The names of the voters other than the witness, which votes but has no data."""
         return [member.node_id for member in self.members if member.voter and not member.witness]
 
     @property
     def live_data_nodes(self) -> list[NodeReport]:
-        """The nodes that are alive, but for the witness."""
+        """The nodes that are alive, except for the witness."""
         return [node for node in self.nodes if node.alive and not node.witness]
 
     @property
@@ -199,12 +218,17 @@ class ClusterStatus:
         return next((member for member in self.members if member.node_id == node_id), None)
 
     def unready_reasons(self, committed: int, node_ids: Sequence[str] | None = None) -> list[str]:
-        """Why these nodes are not ready yet, a sentence each; empty if they are.
+        """Return one sentence for each reason why these nodes are not ready; [] if all are.
 
-        A node is ready when it follows the primary as a voter, or is a learner that is meant to
-        stay one, has applied the entry ``committed``, calls itself ready, and has no cut link.
-        ``node_ids=None`` checks all nodes but learners that are away, and that the primary reaches
-        every voter.
+        A node is ready when all of this holds:
+
+        - It is a voter that follows the primary, or a permanent learner.
+        - It has applied the log up to the index ``committed``.
+        - It reports itself as ready.
+        - None of its links to other voters is cut.
+
+        ``node_ids=None`` checks all nodes except unreachable learners. It also checks that the
+        primary has reached every voter.
         """
         found = [each.text for each in _unready_nodes(self, committed, node_ids)]
         if self.primary is None:
@@ -220,7 +244,10 @@ class ClusterStatus:
         )
 
     def with_flaws(self, committed: int) -> ClusterStatus:
-        """The status with its problems. A node that has not applied ``committed`` lags."""
+        """Return a copy of this status with ``problems`` and ``flaws`` filled in.
+
+        A node that has not applied the log up to the index ``committed`` is reported as lagging.
+        """
         problems = merge(_reports(self, committed))
         flaws = tuple(each.text for each in problems if each.degrades and each.nodes)
         return replace(self, problems=problems, flaws=flaws)
@@ -230,7 +257,7 @@ class ClusterStatus:
 
 
 def outage(status: ClusterStatus) -> Problem:
-    """Why a cluster that is not ``healthy`` is not known to serve."""
+    """Return the problem that explains why an unhealthy cluster does not serve, or may not."""
     if status.is_unreachable:
         return Problem.of(Code.NODE_DOWN, "no node answers at the addresses in --endpoints")
     if not status.is_known:
@@ -250,7 +277,9 @@ def outage(status: ClusterStatus) -> Problem:
     text = _NO_MAJORITY
     if status.primary and not status.node(status.primary).serving:
         text = f"{status.primary} is primary, but can't serve now"
-    if not status.has_lost_majority:  # so nobody may be sent to disaster recovery
+    # The cure of NO_MAJORITY leads to disaster recovery. Do not report it while a majority may
+    # still be alive.
+    if not status.has_lost_majority:
         return Problem.of(Code.NOT_SERVING, text)
     if empty := status.empty_nodes:
         what = (
@@ -265,7 +294,7 @@ def outage(status: ClusterStatus) -> Problem:
 
 
 def _bootstrap_problem(status: ClusterStatus) -> Problem | None:
-    """Why the nodes have yet to found or restore their cluster, if so."""
+    """Return the problem if the nodes have not yet created or restored their cluster; else None."""
     if status.awaits_bootstrap:
         own = (each for node in status.nodes for each in observed_problems(node))
         if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
@@ -283,7 +312,10 @@ def _bootstrap_problem(status: ClusterStatus) -> Problem | None:
 
 
 def cluster_headline(status: ClusterStatus) -> str:
-    """The cluster's health in one line, which begins with the verdict."""
+    """Return the cluster's health in one line.
+
+    The line begins with "Healthy", "Degraded", "Not healthy" or "Not known".
+    """
     if not status.healthy:
         is_unknown = status.is_unreachable or not status.is_known or status.unknown_reason
         return f"{'Not known' if is_unknown else 'Not healthy'}: {status.outage_reason}."
@@ -299,16 +331,22 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
         for node in status.nodes
         for each in observed_problems(node)
         for name in each.nodes
-        # Only the primary knows who lacks entries: one that applies them late still acknowledges.
+        # CATCHING_UP counts only if another node reports it, as the primary does for a follower
+        # that lacks entries. A node that says so of itself may just apply them late, and still
+        # acknowledges them.
         if each.code in _UNABLE or (each.code == Code.CATCHING_UP and name != node.node_id)
     }
 
 
 def long_step(status: ClusterStatus, node: NodeReport) -> StepProgress | None:
-    """The long step that keeps this node from being ready, if there is one."""
+    """Return the lengthy task, such as loading data, that keeps ``node`` from being ready.
+
+    Returns None if there is no such task.
+    """
     if node.loading is not None:
         return StepProgress(Step.LOADING, node.loading)
-    if node.progress and node.progress.step != Step.PREPARING:  # The sender serves meanwhile.
+    # A node that is only preparing a copy of its data for someone else keeps serving meanwhile.
+    if node.progress and node.progress.step != Step.PREPARING:
         return node.progress
     if node.installing is None or not (node.alive or node.overloaded or node.heard_by):
         return None
@@ -322,7 +360,10 @@ def long_step(status: ClusterStatus, node: NodeReport) -> StepProgress | None:
 
 
 def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Iterable[Problem]]]:
-    """Yield the tool's observations, without a name, and then those of each node."""
+    """Yield (observer, problems) pairs for ``merge``: first the tool's, then each node's.
+
+    The tool's observer name is "".
+    """
     found = [
         replace(each, cure=NOBODY_HEARS_CURE) if each.code == Code.NODE_DOWN else each
         for each in _unready_nodes(status, committed, None)
@@ -356,7 +397,11 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
-    """Whether the tool judges this better than the node, whose report then only gives the time."""
+    """Whether the tool can judge this problem better than the node that reported it.
+
+    If so, the node's report is dropped unless the tool has found the same problem. Then it only
+    adds since when the problem exists.
+    """
     is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
     is_from_non_member = observer.problem is not None and problem.nodes != (observer.node_id,)
     return is_membership or is_from_non_member or problem.code == Code.STRANDED
@@ -365,7 +410,7 @@ def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
 def _unready_nodes(
     status: ClusterStatus, committed: int, node_ids: Sequence[str] | None
 ) -> list[Problem]:
-    """The problems that ``ClusterStatus.unready_reasons`` waits for."""
+    """Return the problems that keep these nodes, or all nodes if None, from being ready."""
     if node_ids is None:
         rows = [node for node in status.nodes if not node.is_unreachable_learner]
     else:
@@ -386,7 +431,9 @@ def _unready_nodes(
         for (first, second), why in status.cut_links.items()
         if node_ids is None or first in node_ids or second in node_ids
     ]
-    # A full disk lowers the figure too, but waiting does not free it.
+    # If the cluster tolerates fewer failures than it should, the primary has usually not reached
+    # every voter yet. A full disk has the same effect, but waiting does not cure that, so it is not
+    # reported as catching up.
     is_full = any(p.code in _DISK_SPACE for n in rows for p in observed_problems(n))
     is_short = status.failures_tolerated < (status.voters - 1) // 2
     if is_short and not found and node_ids is None and not is_full:
@@ -397,7 +444,7 @@ def _unready_nodes(
 
 
 def _absence_code(node: NodeReport) -> Code:
-    """The code of a node that does not count."""
+    """Return the problem code for a node that can't be queried, or is not in this cluster."""
     if node.locked:
         has_expired = error_kind(node.problem) is ErrorKind.CERTIFICATE_EXPIRED
         return Code.CERTIFICATE if has_expired else Code.LOGIN_REFUSED
@@ -414,7 +461,10 @@ def _is_known_to_run(node: NodeReport) -> bool:
 
 
 def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> tuple[Code, str]:
-    """Why a node that answers is not ready. The text is empty if it is."""
+    """Return the code and the text that say why an answering node is not ready.
+
+    The text is "" if the node is ready.
+    """
     if progress := long_step(status, node):
         return Code.CATCHING_UP, progress_text(progress)
     if not (node.voter or node.learner):
@@ -435,7 +485,7 @@ def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> 
 
 
 def find_primary(nodes: Iterable[NodeReport], cluster_id: str | None) -> NodeReport | None:
-    """The primary of the highest term: an older one may not know yet that it was deposed."""
+    """Return the primary with the highest term. An older one may not know it was deposed."""
     claims = [node for node in nodes if node.role == "PRIMARY"]
     if cluster_id:
         claims = [node for node in claims if node.cluster_id == cluster_id]
@@ -445,7 +495,7 @@ def find_primary(nodes: Iterable[NodeReport], cluster_id: str | None) -> NodeRep
 def summarize(
     nodes: Sequence[NodeReport], primary: NodeReport | None, members: Sequence[MemberReport]
 ) -> ClusterStatus:
-    """The rows, completed by what ``primary`` knows of them."""
+    """Combine the nodes' reports and the primary's list of members into a ``ClusterStatus``."""
     rows, following = [], 0
     voters = sum(member.voter for member in members)
     by_id = {member.member_id: member for member in members}
@@ -463,19 +513,22 @@ def summarize(
             node = _with_membership_problem(node, primary, members)
         if primary and node.applied_index is not None and not node.problem:
             behind = (primary.commit_index or 0) - node.applied_index
-            # One that has just started is still in the term, but has not heard the primary yet.
+            # A node that has just restarted already has the current term, but may not have heard
+            # from the primary yet. So the term alone does not show that it follows.
             hears = node.term == primary.term and node.role != "CANDIDATE" and node.knows_primary
             follows = bool(node.voter) and hears and node.disk != "stuck"
             node = replace(node, lag=max(0, behind), follows=follows)
         elif member and member.witness and node.locked and member.link == "up":
-            # It knows no users but the default one, so rely on the primary's report.
+            # The witness has refused the tool's login, because it knows only the user ``default``.
+            # Rely on the primary, which reports a working link to it.
             node = replace(node, problem=None, follows=member.voter)
         following += node.follows
         rows.append(node)
     majority = voters // 2 + 1
     tolerated = following - majority
-    # The primary knows which nodes have lost their data, and each voter which links it lacks. One that
-    # has yet to hear of a change of members counts the wrong ones.
+    # Take the lowest number of tolerated failures that any node reports: the primary knows which
+    # nodes have lost their data, and each voter knows which of its links are cut. Skip a voter that
+    # has not heard of a membership change yet, because it counts the wrong members.
     views = [primary] if primary else []
     views += [node for node in rows if node.follows and node.voters == voters]
     tolerated = min([tolerated, *(node.tolerates for node in views if node.tolerates is not None)])
@@ -490,7 +543,7 @@ def summarize(
 
 
 def _with_hearsay(node: NodeReport, nodes: Sequence[NodeReport]) -> NodeReport:
-    """The row, with what the other nodes know of a node that has not answered the tool."""
+    """Complete the report of a node that has not answered with what other nodes know of it."""
     has_no_process = node.managed and not node.alive
     if node.role or node.locked or node.loading is not None or has_no_process:
         return node
@@ -506,11 +559,12 @@ def _with_hearsay(node: NodeReport, nodes: Sequence[NodeReport]) -> NodeReport:
 
 
 def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) -> bool:
-    """Whether a member that serves has a working link to this node."""
+    """Whether ``observer`` is a serving member that has a working link to ``node``."""
     if not (observer.cluster_id and observer.serving) or node.node_id not in observer.links_up:
         return False
-    # Secondaries exchange nothing while the cluster is idle, so a frozen one seems well to them.
-    # The primary's word decides, or if the tool lacks that, whether the node accepts and hangs.
+    # Secondaries send each other nothing while the cluster is idle, so one would not notice that
+    # another is frozen. So a secondary's link to a secondary counts only if no primary has answered
+    # the tool, and the node did not hang when the tool connected to it.
     are_secondaries = node.node_id != observer.primary and observer.role != "PRIMARY"
     if are_secondaries and (node.overloaded or any(each.role == "PRIMARY" for each in nodes)):
         return False
@@ -519,7 +573,7 @@ def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) 
 
 
 def _is_voter(node: NodeReport, members: Sequence[MemberReport]) -> bool:
-    """Whether the node has a vote, which it keeps while it is down."""
+    """Whether ``members`` lists the node as a voter, no matter whether it is up or down."""
     if node.member_id:
         return any(member.voter for member in members if member.member_id == node.member_id)
     return any(member.voter for member in members if member.node_id == node.node_id)
@@ -528,7 +582,7 @@ def _is_voter(node: NodeReport, members: Sequence[MemberReport]) -> bool:
 def _with_membership_problem(
     node: NodeReport, primary: NodeReport, members: Sequence[MemberReport]
 ) -> NodeReport:
-    """The row, with the problem if the node does not belong to the primary's cluster."""
+    """Return the node's report, with ``problem`` set if it is not in the primary's cluster."""
     if node.cluster_id != primary.cluster_id:
         return replace(node, problem=f"belongs to another cluster, {node.cluster_id}")
     if members and all(member.member_id != node.member_id for member in members):

@@ -1,14 +1,15 @@
 """Problem codes, each with its severity, summary and cure. ``kv-cluster manual CODE`` prints them.
 
 Rule 1: a released code keeps its name and meaning, because alerts and scripts select by it.
-Rule 2: the codes are in order of seriousness, so the first that applies is the headline.
-Rule 3: no cure here advises to start or kill a node, because one node can't tell a dead peer from a
-cut link.
+Rule 2: the codes are declared in order of seriousness. Of several problems, the one whose code
+comes first goes into the one-line summary of the cluster's health.
+Rule 3: no cure of a code advises to start or kill a node that does not answer. A node can't tell
+whether its peer is dead, or only the link to it is cut.
 
-To add a code, declare it here, as critical if it keeps clients out. Report it with ``set_alarm`` or
-in ``node_checks.py``, or in ``cluster_checks.py`` if it takes the reports of several nodes. Then
-add an incident to ``tests/kvstore/health/test_matrix.py`` that provokes the problem and applies its
-cure.
+To add a code, declare it here, as critical if it keeps clients from being served. Report it with
+``set_alarm`` or in ``node_checks.py``, or in ``cluster_checks.py`` if it takes the reports of
+several nodes. Then add an incident to ``tests/kvstore/health/test_matrix.py`` that provokes the
+problem and applies its cure.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from kvstore.text import manual_links as links
 class Severity(StrEnum):
     """How urgent a problem is."""
 
-    CRITICAL = "critical"  # requests are refused or hang, at one node or at all
+    CRITICAL = "critical"  # requests are refused or hang, on one node or on all nodes
     WARNING = "warning"  # requests are served, but a safeguard is gone or a limit is near
     INFO = "info"  # the cluster is still healthy
 
@@ -34,9 +35,9 @@ class Code(StrEnum):
     """A kind of problem."""
 
     severity: Severity
-    summary: str  # for the headline; it may have the field {nodes}
+    summary: str  # a few words for the one-line health summary; {nodes} is filled in
     cure: str
-    section: str  # the heading in TROUBLESHOOTING under which the code is treated
+    section: str  # the heading of the section in TROUBLESHOOTING that covers this code
 
     def __new__(
         cls,
@@ -186,18 +187,19 @@ class Code(StrEnum):
     # fmt: on
 
 
-# The cure of NODE_DOWN from a tool that has asked the node itself, and all others.
+# Replaces the cure of NODE_DOWN when a tool has found that neither it nor any node can reach the
+# node.
 NOBODY_HEARS_CURE: Final = (
     "No other node reports contact with it. Read its log (`journalctl -u kv-store`, its "
     "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "
     "disk has failed. If it runs, check the network, and kill it only if it hangs."
 )
-# The cure of NOT_JOINED while a node has been left out of a restore.
+# Replaces the cure of NOT_JOINED when a restore waits for a node that still runs the old cluster.
 OLD_MEMBER_CURE: Final = (
     "Stop the node with the old cluster, move its data aside, and start it like the others."
 )
 
-# Why a node, or the whole cluster, serves nothing.
+# The codes which mean that a node, or the whole cluster, serves no requests at all.
 OUTAGES: Final = frozenset(
     (
         *(Code.NO_MAJORITY, Code.STRANDED, Code.NOT_JOINED),

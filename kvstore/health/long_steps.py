@@ -1,7 +1,9 @@
-"""The steps of a node that take longer the more data it has, and how people are told of them.
+"""*Long steps*: a node's tasks that take longer the more data it has, such as loading its keys.
 
-A node names its step in the field ``progress`` of STATUS. ``kvstore/health/cluster_checks.py`` adds
-the steps that only other nodes can see, and ``kvstore/manager/deadline.py`` waits for all of them.
+This module names the steps, and words their progress for people. A node reports its current step in
+the field ``progress`` of STATUS. ``kvstore/health/cluster_checks.py`` adds the steps that only
+other nodes can see, and ``kvstore/manager/deadline.py`` extends the manager's timeouts while a step
+makes progress.
 """
 
 from __future__ import annotations
@@ -10,20 +12,23 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-# A step that gets no further for this long hangs, or begins again and again. Some of its work can't
-# be measured, such as sqlite's integrity check, and that takes minutes with ten million keys.
+# A step that reports no further progress for this long counts as stalled: it hangs, or keeps
+# starting over. The limit is high because some work reports no progress. For example, sqlite's
+# integrity check takes minutes with ten million keys.
 STALLED_S: Final = 300.0
 
 
 class Step(StrEnum):
-    """The names of the steps. A newer node may know more."""
+    """The names of a node's lengthy tasks. A newer node may report names that are not listed."""
 
-    PREPARING = "preparing"  # It copies its saved state, for another node or for a backup.
-    CHECKING = "checking"  # It verifies a snapshot that it has received.
-    LOADING = "loading"  # It loads its saved state, a snapshot or a backup into memory.
-    READING_REDIS = "reading"  # A first start reads Redis' files, and then saves their keys.
+    PREPARING = "preparing"  # The node copies its saved state, for another node or a backup.
+    CHECKING = "checking"  # The node verifies a snapshot that it has received.
+    LOADING = "loading"  # The node loads its saved state, a snapshot or a backup into memory.
+    # At its first start, a node may read the data files of a Redis, and then save their keys.
+    READING_REDIS = "reading"
     SAVING_REDIS = "saving"
-    # STATUS has neither of these two. Tools derive them from what the primary says of its members.
+    # A follower waits for the primary's snapshot, and then receives it. It does not report these
+    # two steps itself: tools derive them from the primary's list of members.
     AWAITING_COPY = "awaiting_copy"
     RECEIVING = "receiving"
 
@@ -41,14 +46,14 @@ _TEXTS: Final[dict[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class StepProgress:
-    """How far a node has got in a step. Its fields are those of the JSON object in STATUS."""
+    """A node's progress in a lengthy task. STATUS has the same fields in ``progress``."""
 
     step: str
-    share: float | None = None  # It runs from 0 to 1, and is None if it is not known.
+    share: float | None = None  # how much is done, from 0 to 1; None if that is not known
 
 
 def parse_progress(fields: object) -> StepProgress | None:
-    """The field ``progress`` of STATUS; None if the node is in no step, or too old to say."""
+    """Parse the field ``progress`` of STATUS; None if the node reports no lengthy task."""
     if not (isinstance(fields, dict) and isinstance(step := fields.get("step"), str)):
         return None
     share = fields.get("share")
@@ -56,6 +61,6 @@ def parse_progress(fields: object) -> StepProgress | None:
 
 
 def progress_text(progress: StepProgress) -> str:
-    """What is said of a node in this step, after its name."""
+    """Return the text that follows a node's name, such as "is loading its data: 40%"."""
     text = _TEXTS.get(progress.step, f"is in the step {progress.step!r}")
     return text if progress.share is None else f"{text}: {progress.share:.0%}"

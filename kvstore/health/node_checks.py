@@ -13,13 +13,21 @@ from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_duration
 from raft.status import AlarmKind, MemberStatus, NodeStatus
 
-ROUND_TRIP_MS_MAX: Final = 1000  # to the primary. Above it, requests take many seconds
-MEMORY_WARNING: Final = 0.8  # of what --max-memory leaves for the data
-CLIENTS_WARNING: Final = 0.9  # of --max-clients
-BACKUP_GRACE_S: Final = 60  # for a backup that is due, also after a start
-LATE_S: Final = 1.0  # by which a member may miss its heartbeat, or its answer to one
-FIRST_ANSWER_S: Final = 0.25  # to a new primary
-ALL_PAUSED: Final = "all requests are paused"  # tools recognize such a pause by these words
+# A node is not ready if a round trip to the primary takes longer than this, because its clients'
+# requests would then take many seconds.
+ROUND_TRIP_MS_MAX: Final = 1000
+# Warn when the data takes this share of the memory that --max-memory leaves for data.
+MEMORY_WARNING: Final = 0.8
+CLIENTS_WARNING: Final = 0.9  # warn when this share of --max-clients is connected
+# Backups are overdue when the last good one is older than two intervals plus this grace period. A
+# node that has just started, or just taken over the backups, also gets this long to make one.
+BACKUP_GRACE_S: Final = 60
+# A member counts as silent if nothing was heard from it for a heartbeat interval plus this long.
+LATE_S: Final = 1.0
+# A member that has not yet answered a new primary counts as silent after only this long.
+FIRST_ANSWER_S: Final = 0.25
+# Tools recognize a CLIENT PAUSE ALL by these words at the start of the problem's text.
+ALL_PAUSED: Final = "all requests are paused"
 _LAST_DATE_S: Final = 253_402_300_799  # the end of the year 9999
 _LATE_PRIMARY: Final = (
     "answers of the primary take over a second: check this node's network and load"
@@ -31,41 +39,48 @@ class ClientLoad(NamedTuple):
 
     connected: int = 0
     limit: int = 1
-    has_refused: bool = False  # in the last seconds; also for lack of threads
-    busiest_host: tuple[str, int] | None = None  # with its connections; known near the limit
+    # A client was refused in the last seconds, perhaps for lack of threads.
+    has_refused: bool = False
+    # The host with the most connections, and their number. It is set only when the node is near its
+    # client limit, or has refused clients.
+    busiest_host: tuple[str, int] | None = None
 
 
 class ActivePause(NamedTuple):
-    """A pause that holds clients now."""
+    """A CLIENT PAUSE that is in effect now."""
 
     ends_ms: int  # in Unix time
     only_writes: bool
-    origin: str  # who began it; "" if that is not known
+    origin: str  # who started the pause; "" if that is not known
 
 
 class BackupAge(NamedTuple):
-    """The scheduled backups, as the node that makes them knows them."""
+    """How old the last scheduled backup is, according to the node that makes the backups."""
 
     every_s: float
-    age_s: float  # of the last good one; the node's uptime if there is none
-    duty_s: float  # for how long it has been this node that makes them
+    age_s: float  # the age of the last good backup; the node's uptime if there is none
+    duty_s: float  # for how long this node has been the one that makes the backups
 
 
 class NodeFacts(NamedTuple):
-    """What a node's problems are derived from."""
+    """The inputs of ``node_problems``: a node's measurements and settings at one moment."""
 
     status: NodeStatus
-    alarms: Mapping[Code, str] = {}  # the findings of checks that need I/O; "" for none
+    # The results of checks that need I/O and so run elsewhere: a text by problem code, "" if all is
+    # well.
+    alarms: Mapping[Code, str] = {}
     heartbeat_s: float = 2.0
-    data_bytes: int = 0  # without what may be evicted
+    data_bytes: int = 0  # the memory that the data takes, without the keys that may be evicted
     data_bytes_max: int = 0  # 0: no limit
-    was_memory_full: bool = False  # in the last seconds
+    # Whether the memory limit was exceeded in the last seconds, and no key can be evicted.
+    was_memory_full: bool = False
     clients: ClientLoad = ClientLoad()
     pause: ActivePause | None = None
     backup: BackupAge | None = None
     preferred_primary: str | None = None
-    moved_to: str | None = None  # the store that has all keys now
-    loading_members: Mapping[str, float] = {}  # the share of its keys that each has loaded
+    moved_to: str | None = None  # after a migration, the address of the store that has the keys
+    # For each member that is starting, the share of its keys that it has loaded, by node name.
+    loading_members: Mapping[str, float] = {}
 
 
 def node_problems(facts: NodeFacts) -> list[Problem]:
@@ -89,13 +104,18 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
         *version_problems(versions),
     ]
     if any(each.code == Code.NO_MAJORITY for each in found):
-        # It may be this node that is cut off, so it accuses no other. That text names them.
+        # This node may be the one that is cut off, so it does not report the others as down. The
+        # text of NO_MAJORITY already names the nodes that it can't reach.
         found = [each for each in found if each.code not in (Code.NODE_DOWN, Code.LEARNER_AWAY)]
     return found
 
 
 def trouble_text(problems: Iterable[Problem]) -> str:
-    """The field ``trouble`` of STATUS. A member that is down, or catching up, has never been in it."""
+    """Join the problems' texts for the field ``trouble`` of STATUS.
+
+    Members that are down or catching up are left out, because the field's readers do not expect
+    them in it.
+    """
     left_out = Code.NODE_DOWN, Code.CATCHING_UP
     texts = (each.text for each in problems if each.degrades and each.code not in left_out)
     return "; ".join(dict.fromkeys(texts))
@@ -107,7 +127,8 @@ def raft_problems(status: NodeStatus) -> Iterator[Problem]:
     for kind, text, node_id in status.alarms:
         code = Code[kind.name]
         if kind is AlarmKind.NOT_SERVING and status.is_stranded:
-            # Managers before 0.9.0 recognize it by the link.
+            # Managers before version 0.9.0 recognize this problem by the link to the manual in its
+            # text.
             code, text = Code.STRANDED, f"{text}. See {manual_links.STRANDED}"
         elif kind is AlarmKind.NOT_SERVING and 0 < 2 * reached <= status.voters:
             code = Code.NO_MAJORITY
@@ -170,7 +191,10 @@ def explain_ignored_preference(
 
 
 def _readiness(status: NodeStatus) -> tuple[Code, str]:
-    """The reason why a node is not ready, unless one of Raft's alarms has it."""
+    """Return the code and the text that say why this node is not ready.
+
+    The text is "" if the node is ready, or if one of Raft's alarms already gives the reason.
+    """
     reason = unready_reason(status) if status.is_serving and not status.is_disk_stuck else ""
     return Code.NODE_SLOW if reason == _LATE_PRIMARY else Code.CATCHING_UP, reason
 
@@ -181,7 +205,9 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
     for each in status.members:
         name = each.member.node_id
-        # A new primary asks all members at once, and knows nothing of their logs until they answer.
+        # Until a member first answers a new primary, the primary knows nothing of its log, and
+        # takes it to be behind. All members were asked at once, so that first answer should come
+        # quickly.
         is_unheard = each.is_behind and not each.match_index
         is_silent = (each.silent_s or 0) > (FIRST_ANSWER_S if is_unheard else heartbeat_s + LATE_S)
         is_missed = _is_gone(each) or (each.link and is_silent and each.snapshot is None)
@@ -206,7 +232,7 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def loading_text(share: float) -> str:
-    """What is said, after its name, of a node that has loaded this share of its keys."""
+    """Return the text that follows the name of a node that has loaded this share of its keys."""
     return progress_text(StepProgress(Step.LOADING, share)) if share else "is starting"
 
 
@@ -217,9 +243,10 @@ def _is_gone(member: MemberStatus) -> bool:
 def unready_reason(status: NodeStatus) -> str:
     """Return why this node is not ready, for ``/readyz``, ``kv_up`` and STATUS; "" if it is.
 
-    Kubernetes' rolling updates and disruption budgets take a ready node for one that the majority
-    can rely on, so serving is not enough. What all nodes suffer alike, such as a pause or a full
-    memory, is no reason: no other node would serve better.
+    Serving requests is not enough to be ready. Kubernetes' rolling updates and disruption budgets
+    stop another node only while this one is ready, so the majority must be able to rely on it. A
+    problem that all nodes share, such as a pause or a full memory, does not make a node unready,
+    because no other node would serve better.
     """
     if not status.is_serving:
         return status.trouble or "no primary is known"
@@ -235,6 +262,9 @@ def unready_reason(status: NodeStatus) -> str:
 
 
 def _is_primary_behind_bad_link(member: MemberStatus) -> bool:
-    """Whether this is the primary, and answers late through no fault of its own."""
+    """Whether ``member`` is the primary, and its answers reach this node late.
+
+    This is False if the primary is itself slow or busy, because then the link is not to blame.
+    """
     is_late = (member.round_trip_ms or 0) > ROUND_TRIP_MS_MAX
     return member.is_leader and is_late and not (member.is_slow or member.is_busy)

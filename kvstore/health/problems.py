@@ -1,4 +1,4 @@
-"""Problems, how the reports of several observers become one list, and that list's headline."""
+"""``Problem``, the merging of several nodes' problems into one list, and its one-line summary."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from kvstore.health.codes import OUTAGES, Code, Severity
 from kvstore.text.progress_reports import pluralize
 
 _CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
-# OpenSSL's words for a certificate in use that no client accepts.
+# Matches OpenSSL's message for a certificate that has expired or is not valid yet. No client
+# accepts such a certificate, so the problem is critical.
 _INVALID: Final = re.compile(r"(certificate|refused): certificate (has expired|is not yet valid)")
 _RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)}
-# A problem is left out if one of these, about the same node, says more.
+# Maps a code to the codes that explain it. A problem is left out of the merged list if one of its
+# nodes also has a problem that explains it. For example, a stuck disk explains NOT_SERVING.
 _EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
     Code.NOT_JOINED: (Code.NODE_EMPTY,),
     Code.NODE_DOWN: (Code.LINK_CUT,),
@@ -30,29 +32,29 @@ _EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
 class Problem:
     """One thing that is wrong. Its fields are those of the JSON object in STATUS."""
 
-    code: str  # a ``Code``, or one that only a newer node knows
+    code: str  # a ``Code``, or an unknown code that a newer node has sent
     severity: str
-    nodes: tuple[str, ...]  # the names of those concerned; empty: the cluster as a whole
+    nodes: tuple[str, ...]  # the names of the affected nodes; empty for the cluster as a whole
     text: str  # one sentence, without its full stop
     cure: str
     section: str  # the heading in TROUBLESHOOTING that says more
-    since: int | None = None  # in Unix time; None: not known
+    since: int | None = None  # when the problem began, in Unix time; None if that is not known
 
     @classmethod
     def of(cls, code: Code, text: str, *nodes: str) -> Problem:
-        """A problem with its code's severity and cure."""
+        """Create a problem that affects ``nodes``, with the severity and cure of ``code``."""
         keeps_clients_out = code is Code.CERTIFICATE and _INVALID.search(text)
         severity = Severity.CRITICAL if keeps_clients_out else code.severity
         return cls(code.value, severity.value, nodes, text, code.cure, code.section)
 
     @property
     def key(self) -> tuple[str, tuple[str, ...]]:
-        """What identifies the problem while its text changes."""
+        """The code and the nodes, which identify a problem even while its text changes."""
         return self.code, tuple(sorted(self.nodes))
 
     @property
     def degrades(self) -> bool:
-        """Whether it makes a cluster that serves ``Degraded``."""
+        """Whether this problem makes a serving cluster "Degraded" rather than "Healthy"."""
         return self.severity != Severity.INFO
 
     @property
@@ -75,9 +77,9 @@ def to_json(problems: Iterable[Problem]) -> list[dict[str, Any]]:
 
 
 def from_json(objects: object) -> tuple[Problem, ...]:
-    """The problems in a node's reply; none if it has no list of them. Raises ValueError.
+    """Parse the list of problems in a node's reply; () if there is no list. Raises ValueError.
 
-    A known code gets this version's cure, because the sender's may be an older, worse one.
+    A known code gets this version's cure, because an older sender's advice may be out of date.
     """
     try:
         return tuple(
@@ -97,10 +99,11 @@ def from_json(objects: object) -> tuple[Problem, ...]:
 
 
 def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ...]:
-    """One list from the reports of named observers, the worst problem first.
+    """Merge the problems that several observers report into one list, the worst first.
 
-    Of two reports about the same thing, the first gives the text and the older gives the time.
-    What nodes say about themselves in the same words becomes one problem, which names them.
+    ``reports`` are (observer's name, problems) pairs. If two reports have the same code and nodes,
+    the first one's text and the earlier ``since`` are kept. If several nodes report the same text
+    about themselves, that becomes one problem, such as "node1, node2 report: ...".
     """
     seen: dict[object, tuple[str, Problem]] = {}
     for observer, problems in reports:
@@ -125,7 +128,11 @@ def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ..
 
 
 def beside_a_majority(problem: Problem) -> Problem:
-    """A node's problem, given that a majority may be well: nobody may be sent to disaster recovery."""
+    """Turn a node's NO_MAJORITY into NOT_SERVING. Return any other problem unchanged.
+
+    Use this when a majority may be alive, and only that node cut off. The cure of NO_MAJORITY would
+    wrongly send the operator to disaster recovery.
+    """
     if problem.code != Code.NO_MAJORITY:
         return problem
     return replace(Problem.of(Code.NOT_SERVING, problem.text, *problem.nodes), since=problem.since)
@@ -142,7 +149,11 @@ def _seriousness(problem: Problem) -> tuple[object, ...]:
 
 
 def headline(problems: Sequence[Problem], state: str, *, serves: bool) -> str:
-    """The verdict, with the worst of the merged problems. ``state`` says who leads, if one does."""
+    """Return a one-line summary: "Healthy", "Degraded" or "Not healthy", and the worst problem.
+
+    ``problems`` must be sorted with the worst first. ``state`` is a phrase that names the primary,
+    such as "node1 is primary; 3 nodes tolerate 1 failure".
+    """
     flaws = [each for each in problems if each.degrades]
     if not serves:
         causes = [each for each in flaws if each.code in OUTAGES] or flaws
@@ -154,7 +165,7 @@ def headline(problems: Sequence[Problem], state: str, *, serves: bool) -> str:
 
 
 def tolerance_text(well: int, voters: int, failures_tolerated: int) -> str:
-    """How many failures a cluster with so many working voters tolerates, in words."""
+    """Return a phrase such as "2 of 3 nodes tolerate 0 failures". ``well`` voters are working."""
     nodes = pluralize(voters, "node")
     if well < voters:
         nodes = f"{well} of {nodes}"

@@ -1,4 +1,7 @@
-"""What a tool knows of each node and member, mostly from the replies to CLUSTER."""
+"""What a tool knows about each node and member, mostly from their replies to CLUSTER.
+
+CLUSTER without arguments is this store's STATUS command with the list of members added.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,15 @@ from raft.util.aliases import alias_members
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """One node's row of the status, and one object of ``--json``. None: not known."""
+    """What a tool knows about one node: a row of ``kv-cluster status``, or of its ``--json``.
+
+    A field is None if its value is not known.
+    """
 
     node_id: str
     port: int
     pid: int | None = None
-    alive: bool = False  # its process runs, or something answers on its port
+    alive: bool = False  # the node's process runs, or something answers on its port
     role: str | None = None
     term: int | None = None
     commit_index: int | None = None
@@ -31,44 +37,60 @@ class NodeReport:
     memory_bytes: int | None = None
     cpu_percent: float | None = None
     uptime_seconds: float | None = None
-    voter: bool | None = None  # None: there is no primary to ask
-    follows: bool = False  # it is the primary, or a voter in contact with it
-    learner: bool = False  # it is meant to stay a learner
-    removed: bool = False  # it was a member once
+    voter: bool | None = None  # whether the primary lists it as a voter; None without a primary
+    follows: bool = False  # the node is the primary, or a voter in contact with the primary
+    learner: bool = False  # the node is a permanent learner, which never becomes a voter
+    removed: bool = False  # the node was removed from the cluster
     tolerates: int | None = None  # how many more voters may fail, according to this node
-    installing: float | None = None  # the share of a snapshot that it has received
+    installing: float | None = None  # while it receives a snapshot, the share that has arrived
     member_id: str | None = None
     cluster_id: str | None = None
-    problem: str | None = None  # why the node does not count
-    trouble: str | None = None  # the node's own alarm
-    host: str = ""  # with the port: the address at which it was asked
-    managed: bool = False  # this manager starts and stops its process
-    version: str | None = None  # of its software
-    level: int | None = None  # the cluster level
-    knows_primary: bool = True  # false briefly after its start
-    serving: bool = True  # as the node reports; version 0.1.0 does not
-    restorable_since_ms: int | None = None  # a restore can go back to there, in Unix time
-    config_set: Mapping[str, str] = field(default_factory=dict)  # settings of all nodes
-    locked: bool = False  # it answers, but does not let us in
-    witness: bool = False  # it votes, and has no data
-    overloaded: bool = False  # it accepts connections, but is too slow, hangs or is full of clients
-    primary: str | None = None  # the one that it names
-    voters: int | None = None  # according to this node
-    unready_reason: str | None = None  # as in /readyz; versions before 0.7.0 do not report it
+    # Why the node does not count as a working member: for example, it does not answer, or belongs
+    # to another cluster.
+    problem: str | None = None
+    trouble: str | None = None  # the problems that the node itself reports, as one text
+    host: str = ""  # the host at which the node was asked
+    managed: bool = False  # the tool that made this report starts and stops the node's process
+    version: str | None = None  # the node's software version
+    level: int | None = None  # the cluster level: the feature level that all members support
+    knows_primary: bool = True  # whether the node knows a primary; false just after its start
+    serving: bool = True  # whether the node says that it serves; assumed for version 0.1.0
+    # The earliest Unix time to which this node's backups and archived log can restore.
+    restorable_since_ms: int | None = None
+    # The settings that CONFIG SET has changed for the whole cluster.
+    config_set: Mapping[str, str] = field(default_factory=dict)
+    locked: bool = False  # the node answers, but refuses the tool's login
+    witness: bool = False  # the node is a witness: it votes, but has no data
+    # The node accepts connections, but answers too slowly, hangs, or is at its client limit.
+    overloaded: bool = False
+    primary: str | None = None  # the name of the primary, according to this node
+    voters: int | None = None  # the number of voters, according to this node
+    # Why the node is not ready, as ``/readyz`` reports it. Versions before 0.7.0 do not send this.
+    unready_reason: str | None = None
     disk: str | None = None  # "ok", "slow" or "stuck"
-    unreachable: Mapping[str, str] = field(default_factory=dict)  # why it can't reach these members
-    backup_every_seconds: int | None = None  # None: it makes no scheduled backups
-    backup_age_seconds: int | None = None  # of the last good backup that it knows of
+    # The members that this node can't reach, each with the reason.
+    unreachable: Mapping[str, str] = field(default_factory=dict)
+    backup_every_seconds: int | None = None  # None if the node has no scheduled backups
+    backup_age_seconds: int | None = None  # the age of the last good backup that the node knows of
     loading: float | None = None  # the share of its saved keys that a starting node has loaded
-    own_problems: tuple[Problem, ...] | None = None  # what it observes; from version 0.9.0 on
-    dns: str | None = None  # why its host has no address: "unknown name", or DNS "fails"
-    # The share of their keys that starting members have loaded, as they have told this node.
+    # The problems that this node itself observes. Versions before 0.9.0 do not send them.
+    own_problems: tuple[Problem, ...] | None = None
+    # Set if the node's host name did not resolve: "unknown name", or "fails" if the lookup failed.
+    dns: str | None = None
+    # For each member that is starting, the share of its keys that it has loaded, as it has told
+    # this node.
     loading_members: Mapping[str, float] = field(default_factory=dict)
-    links_up: tuple[str, ...] = ()  # the members that it is connected to
-    heard_by: str | None = None  # a node that reaches it, although it does not answer this tool
-    restore_waits_for: str | None = None  # the address of a node whose cluster is in the way
-    has_uncounted_data: bool = False  # a log or a dump that ``keys`` does not count yet
-    progress: StepProgress | None = None  # the long step that the node itself reports
+    links_up: tuple[str, ...] = ()  # the names of the members that this node is connected to
+    # If this node does not answer the tool, the name of another node that can still reach it.
+    heard_by: str | None = None
+    # Set while this node waits to restore a backup: the address of a node that still runs the old
+    # cluster, and must be stopped first.
+    restore_waits_for: str | None = None
+    # The node has data that ``keys`` does not count yet: log entries that it has not applied, or a
+    # Redis dump that it is still loading.
+    has_uncounted_data: bool = False
+    # The node's progress in a lengthy task, such as loading a snapshot, as it reports it.
+    progress: StepProgress | None = None
 
     @property
     def address(self) -> Address:
@@ -76,11 +98,17 @@ class NodeReport:
 
     @property
     def is_unreachable_learner(self) -> bool:
-        """Whether this is a remote learner that can't be asked. Only local applications need it."""
+        """Whether this is a permanent learner on another machine that the tool can't query.
+
+        That does not harm the cluster: only applications on the learner's machine depend on it.
+        """
         return self.learner and not self.managed and (self.locked or not self.alive)
 
     def with_status_reply(self, status: Mapping[str, object]) -> NodeReport:
-        """This row with a node's answer to CLUSTER. ValueError if another node answered."""
+        """Return a copy of this report, filled in from the node's reply to CLUSTER.
+
+        Raises ValueError if the reply is malformed, or comes from a node with another name.
+        """
 
         def number(name: str) -> float:
             value = status.get(name)
@@ -88,7 +116,7 @@ class NodeReport:
                 raise ValueError(f"its STATUS has no number {name!r}")
             return value
 
-        def integer_or_none(name: str) -> int | None:  # older versions do not send all of them
+        def integer_or_none(name: str) -> int | None:  # older versions lack some fields
             value = status.get(name)
             return value if isinstance(value, int) else None
 
@@ -145,24 +173,25 @@ class NodeReport:
 
 
 def _members_by_name(members: object) -> dict[str, dict[str, object]]:
-    """The objects in the field ``members`` of a reply to CLUSTER."""
+    """Return the objects in the field ``members`` of a reply to CLUSTER, by node name."""
     found = members if isinstance(members, list) else ()
     return {str(each.get("node_id")): each for each in found if isinstance(each, dict)}
 
 
 @dataclass(frozen=True, slots=True)
 class MemberReport:
-    """One member in the primary's answer to CLUSTER, on whatever host it runs."""
+    """One member of the cluster, as the primary lists it in its reply to CLUSTER."""
 
     node_id: str
     member_id: str
     host: str
     port: int
     voter: bool
-    snapshot: float | None = None  # the share of a snapshot that it has received, while it gets one
+    snapshot: float | None = None  # while it receives a snapshot, the share that has arrived
     stays_learner: bool = False
     witness: bool = False
-    link: str = field(default="", compare=False)  # from the primary to it: "up", or why not
+    # The state of the primary's link to this member: "up", or the reason why it is down.
+    link: str = field(default="", compare=False)
 
     @property
     def address(self) -> Address:
@@ -170,7 +199,10 @@ class MemberReport:
 
 
 def observed_problems(node: NodeReport) -> tuple[Problem, ...]:
-    """The problems that a node reports. One before 0.9.0 has only its ``trouble``."""
+    """Return the problems that a node reports.
+
+    A node before version 0.9.0 sends only the text ``trouble``, which is turned into one problem.
+    """
     if node.own_problems is not None or not node.trouble:
         return node.own_problems or ()
     if manual_links.STRANDED_SECTION in node.trouble:

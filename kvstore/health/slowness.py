@@ -1,10 +1,14 @@
 """Names the likely cause of slowness in one sentence, from what the nodes have measured.
 
-Rule 1: a healthy cluster has no cause. Each limit is well above what sound hardware does.
-Rule 2: a problem that stops requests comes before what delays them. Among delays the longest wins,
-and one that every write suffers counts LASTING_FACTOR times.
-Rule 3: a process that is saturated is late for its own disk and pings, so it accuses neither.
-Rule 4: a node that does not answer says nothing about the speed of the network.
+Rule 1: no cause is named for a healthy cluster. So each threshold is well above what sound hardware
+takes.
+Rule 2: a problem that stops requests is named before anything that only delays them. Among delays,
+the longest is named. A delay that every write suffers, such as a slow disk, is weighted by
+LASTING_FACTOR against a single slow command or large reply.
+Rule 3: an overloaded node measures its syncs and round trips as slow even if they are not. So its
+measurements are not used to blame its disk or the network.
+Rule 4: round trips to a node that does not answer are ignored, because they say nothing about the
+speed of the network.
 """
 
 from __future__ import annotations
@@ -19,11 +23,13 @@ from kvstore.health.top_report import Cause, NodeSummary
 from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_duration, format_latency
 
-SLOW_SYNC_MS: Final = 20  # a spinning disk takes about 10
+SLOW_SYNC_MS: Final = 20  # a spinning disk takes about 10 ms for a sync
 SLOW_ROUND_TRIP_MS: Final = 20
 SLOW_COMMAND_MS: Final = 100
-LARGE_REPLY_BYTES: Final = 16 << 20  # or any reply of several buffers, if its command was slow
-REPLY_BYTES_PER_MS: Final = 125_000  # a gigabit link
+# A reply of this size counts as a cause of slowness. A smaller one does if its command was slow
+# too.
+LARGE_REPLY_BYTES: Final = 16 << 20
+REPLY_BYTES_PER_MS: Final = 125_000  # the speed of a gigabit link, to estimate a reply's delay
 OVERLOADED_PERCENT: Final = 85
 LASTING_FACTOR: Final = 10
 _STOPPAGES: Final = OUTAGES | {Code.PAUSED, Code.DISK_STUCK}
@@ -32,22 +38,22 @@ _STOPPAGES: Final = OUTAGES | {Code.PAUSED, Code.DISK_STUCK}
 class Incident(NamedTuple):
     """One slow command, or one large reply."""
 
-    amount: float  # milliseconds, or bytes
-    age_s: float | None  # None: it is still running
-    command: str  # as much of it as the user may see, such as "LRANGE jobs"
+    amount: float  # a slow command's duration in milliseconds, or a large reply's size in bytes
+    age_s: float | None  # how long ago it happened; None if the command is still running
+    command: str  # as much of the command as the user may see, such as "LRANGE jobs"
 
 
 class Evidence(NamedTuple):
-    """What the causes are chosen from."""
+    """The measurements from which ``likely_cause`` chooses the cause of slowness."""
 
     nodes: Sequence[NodeSummary] = ()
-    problems: Sequence[Problem] = ()  # the worst first
+    problems: Sequence[Problem] = ()  # the cluster's problems, the worst first
     slowest_command: Incident | None = None
     largest_reply: Incident | None = None
 
 
 def likely_cause(evidence: Evidence) -> Cause | None:
-    """The cause that explains most; None if nothing is slow."""
+    """Return the most likely cause of slowness; None if nothing is slow."""
     for each in evidence.problems:
         if each.code in _STOPPAGES:
             return Cause(text=f"{each.text}.", section=each.section, code=each.code)
@@ -68,7 +74,8 @@ def likely_cause(evidence: Evidence) -> Cause | None:
     return None
 
 
-# A delay is its weight in milliseconds, its sentence, and its section.
+# A candidate cause of slowness: its weighted delay in milliseconds, the sentence that describes it,
+# and the section of the manual that says what to do.
 _Delay = tuple[float, str, str]
 
 
@@ -93,7 +100,9 @@ def _single_delays(evidence: Evidence) -> Iterator[_Delay]:
     slow_ms = slow.amount if slow and slow.amount >= SLOW_COMMAND_MS else 0.0
     if reply is not None:
         reply_ms = reply.amount / REPLY_BYTES_PER_MS if reply.amount >= LARGE_REPLY_BYTES else 0.0
-        if slow is not None and slow.command == reply.command:  # its size made it slow
+        # The slow command is the one with the large reply, so blame the reply's size for both
+        # delays.
+        if slow is not None and slow.command == reply.command:
             reply_ms, slow_ms = reply_ms + slow_ms, 0.0
         if reply_ms:
             text = f"{reply.command} returned {format_bytes(reply.amount)}, {_when(reply)}."

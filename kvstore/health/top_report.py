@@ -1,8 +1,8 @@
 """The JSON document that TOP returns, and that ``kv-cluster top`` and the status page show.
 
-Unless a field says otherwise, it covers the whole cluster during the last ``window_s``. A key, an
-argument or a name is text in which a byte that is not UTF-8 is a lone surrogate (PEP 383).
-Fields that are ``NotRequired`` are missing in what a node before 0.9.0 sends.
+Unless a field says otherwise, it covers the whole cluster during the last ``window_s`` seconds.
+Keys, arguments and names are text, in which each byte that is not valid UTF-8 becomes a lone
+surrogate (PEP 383). Nodes before version 0.9.0 do not send the fields that are ``NotRequired``.
 """
 
 from __future__ import annotations
@@ -15,41 +15,41 @@ class Cause(TypedDict):
 
     text: str  # one sentence
     section: str  # the heading in TROUBLESHOOTING that says what to do
-    code: NotRequired[str]  # only if the cause is one of the ``problems``
+    code: NotRequired[str]  # the problem's code, if the cause is one of the report's ``problems``
 
 
 class Writes(TypedDict):
-    """The mean time of a write in each phase, from a sample."""
+    """The mean time that a write spends in each phase, measured on a sample of the writes."""
 
     count: int
-    queue_ms: float  # until its sync began; this includes the run of a script
-    disk_ms: float  # the sync on the node that received it
-    majority_ms: float  # the further wait for the commit, with all round trips
+    queue_ms: float  # the wait until it was written to the log, including any script run
+    disk_ms: float  # the log sync on the node that received the write
+    majority_ms: float  # the further wait until the write was committed, with all round trips
     apply_ms: float
 
 
 class NodeSummary(TypedDict):
-    """One node that has answered."""
+    """The figures of one node that has answered the query for this report."""
 
     node_id: str
     is_primary: bool
-    clients: int  # connected now
-    requests: int  # from a sample
-    writes: Writes | None  # of its own clients
-    cpu_percent: int | None  # of one core, in the last seconds
-    sync_ms: float | None  # the median of the newest syncs of its log
-    round_trips_ms: dict[str, int]  # to the other voters
+    clients: int  # the number of clients that are connected now
+    requests: int  # the number of requests, estimated from a sample
+    writes: Writes | None  # the timing of the writes that this node's own clients sent
+    cpu_percent: int | None  # the node's recent processor use, in percent of one core
+    sync_ms: float | None  # the median duration of the node's latest log syncs
+    round_trips_ms: dict[str, int]  # the round-trip time to each other voter, by name
     clients_max: NotRequired[int]
-    memory_bytes: NotRequired[int]  # what counts toward the limit
+    memory_bytes: NotRequired[int]  # the memory use that counts toward --max-memory
     memory_bytes_max: NotRequired[int]  # 0: no limit
 
 
 class Command(TypedDict):
-    """The use of one command. As in Redis, what scripts call counts too."""
+    """The statistics of one command. As in Redis, calls from scripts count too."""
 
     name: str
     calls: int
-    time_ms: float  # of execution, without waiting; a write counts on the primary only
+    time_ms: float  # execution time, without waiting; a write is counted only on the primary
 
 
 class SlowCommand(TypedDict):
@@ -57,19 +57,19 @@ class SlowCommand(TypedDict):
 
     age_s: int
     duration_ms: float
-    args: list[str]  # only the name and a key, if the user may not read all keys
-    client: str  # its name or address; "" if it is unknown or hidden
+    args: list[str]  # only the command's name and one key, unless the user may read all keys
+    client: str  # the client's name or address; "" if it is unknown or hidden from the user
 
 
 class BusyClient(TypedDict):
-    """The connections that share a host, a name and a user, from a sample."""
+    """The requests of all connections with the same host, name and user, from a sample."""
 
     host: str
     name: str
     user: str
     requests: int
-    percent: int  # of all requests
-    busiest_address: str  # of its connections, for CLIENT KILL
+    percent: int  # this group's share of all requests
+    busiest_address: str  # the address of the group's busiest connection, for CLIENT KILL
 
 
 class ConnectionGroup(TypedDict):
@@ -84,46 +84,54 @@ class ConnectionGroup(TypedDict):
 class ErrorCount(TypedDict):
     """The errors of one kind that clients got."""
 
-    code: str  # the first word of the error; "refused connection" for those beyond the limit
+    # The first word of the error reply. Connections that the node has refused are counted under
+    # "refused connection".
+    code: str
     count: int
 
 
 class HotKey(TypedDict):
-    """A key that many requests name among their first eight, from a sample."""
+    """A key that many requests use. Only the first eight keys of each sampled request count."""
 
     database: int
     key: str
     requests: int
-    percent: int  # of all requests
+    percent: int  # the share of all requests that use this key
 
 
 class BlockedClients(TypedDict):
-    """The clients that are blocked in the same way now."""
+    """A group of clients that are blocked now by the same command on the same key."""
 
-    command: str  # "PAUSE" for CLIENT PAUSE
+    command: str  # the blocking command, or "PAUSE" if CLIENT PAUSE holds the clients
     database: int
-    key: str | None  # the first one; None if it has none, or the user may not read it
+    key: str | None  # the command's first key; None if it has none, or the user may not read it
     clients: int
     longest_s: int
 
 
 class TopReport(TypedDict):
-    """The whole document. A list is None if the user may not run the command beside it."""
+    """The whole reply to TOP.
+
+    Some lists need the permission to run the command that their comment names. Such a list is None
+    if the user lacks that permission.
+    """
 
     window_s: int
-    headline: NotRequired[str]  # as in STATUS
-    problems: NotRequired[list[dict[str, Any]]]  # as in STATUS
+    headline: NotRequired[str]  # the one-line health summary, as in STATUS
+    problems: NotRequired[list[dict[str, Any]]]  # the cluster's problems, as in STATUS
     cause: Cause | None
     nodes: list[NodeSummary]
-    missing_nodes: dict[str, str]  # why each other member with data is not in the report
+    # The members that are missing from ``nodes``, each with the reason. A witness is not listed.
+    missing_nodes: dict[str, str]
     writes: Writes | None
-    commands: list[Command] | None  # INFO; the longest time first
-    slow_log: list[SlowCommand] | None  # SLOWLOG GET; the longest of the last hour
-    clients: list[BusyClient] | None  # CLIENT LIST
-    hot_keys: list[HotKey]  # those that the user may read
-    blocked: list[BlockedClients] | None  # CLIENT LIST
-    errors: NotRequired[list[ErrorCount] | None]  # INFO
-    connections: NotRequired[list[ConnectionGroup] | None]  # CLIENT LIST; the most first
+    commands: list[Command] | None  # needs INFO; the command with the most total time comes first
+    slow_log: list[SlowCommand] | None  # needs SLOWLOG GET; the last hour's slowest commands
+    clients: list[BusyClient] | None  # needs CLIENT LIST
+    hot_keys: list[HotKey]  # only the keys that the user may read
+    blocked: list[BlockedClients] | None  # needs CLIENT LIST
+    errors: NotRequired[list[ErrorCount] | None]  # needs INFO
+    # Needs CLIENT LIST. The group with the most connections comes first.
+    connections: NotRequired[list[ConnectionGroup] | None]
 
 
-Node = NodeSummary  # the released name
+Node = NodeSummary  # an alias for code that uses the name of earlier releases
