@@ -1,11 +1,18 @@
 """Authentication and responses for a request to ``--http-port``.
 
-Rule 1: the rules of the client port apply. Remote clients must log in (Basic), the ACL limits each
-user, and ``--tls-auth-clients yes`` requires a certificate.
-Rule 2: a page from another site can't use the permissions of a local user. A request without a
-verified password needs a ``Host`` that is an address, because of DNS rebinding. Commands need a
-content type that no form sends, and must not be marked cross-site by the browser. Each connection
-closes after its first response, because a form's body could look like a second request.
+Rule 1: the access rules of the client port apply here too. Remote clients must log in (with HTTP
+Basic authentication), the ACL limits each user, and ``--tls-auth-clients yes`` requires a
+certificate.
+
+Rule 2: a web page from another site must not be able to use the permissions of the person whose
+browser shows it. Three things ensure that:
+
+- Against DNS rebinding, a request without a verified password or a client certificate must have a
+  ``Host`` header that is an IP address, ``localhost``, or the node's ``--advertise-host``.
+- A command must have a content type that no HTML form can send, and the browser must not have
+  marked it as cross-site.
+- Each connection closes after its first response, because a form's body could be crafted to look
+  like a second request.
 
 Each request has its own thread. The routes are in ``kvstore/http/server.py``.
 """
@@ -36,7 +43,8 @@ from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
-READ_S: Final = 1.0  # time allowed for reading a response, unless a better bound is known
+# After a response, wait this long for the client to read it and close the connection.
+READ_S: Final = 1.0
 
 
 class HttpError(Exception):
@@ -87,7 +95,9 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         if self.server.settings.tls_auth_clients and not client.socket.has_certificate:
             text = "this page needs a client certificate (--tls-auth-clients yes)"
             raise HttpError(HTTPStatus.FORBIDDEN, text)
-        self.slot.client = client  # once authenticated, it can't be evicted
+        # Once this client has logged in, its connection is no longer closed to make room for new
+        # ones.
+        self.slot.client = client
         login = self._basic_credentials()
         if login is None:
             self.service.access.log_in_as_default(client)
@@ -97,8 +107,9 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             except AccessError as error:
                 raise HttpError(HTTPStatus.UNAUTHORIZED, str(error)) from None
         user = client.user
-        # A user without a password accepts any password, so only a verified one counts. A client
-        # that presents a certificate has checked the name in ours.
+        # Rule out DNS rebinding. A login does so only if the password was really checked: a user
+        # without a password accepts any. A client certificate does so too, because a TLS client has
+        # checked the host name in our certificate.
         is_verified = client.socket.has_certificate or (
             login is not None and user is not None and user.has_password(login[1])
         )
@@ -128,10 +139,10 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         return True
 
     def is_cross_site(self) -> bool:
-        """Whether a browser says that another site's page has made this request.
+        """Whether the browser says that a page of another site has made this request.
 
-        Only new browsers send ``Sec-Fetch-Site``, and not to every address. It comes first, because a
-        proxy may have changed ``Host``.
+        ``Sec-Fetch-Site`` is preferred, because comparing ``Origin`` with ``Host`` fails if a proxy
+        has changed ``Host``. But only newer browsers send that header, and not to every address.
         """
         site = self.headers.get("Sec-Fetch-Site")
         if site is not None:
@@ -140,9 +151,10 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
 
     def authorize(self, *args: bytes, is_probe: bool = False) -> Client:
-        """Return the client if it may run this command. Raises HttpError.
+        """Authenticate the request, and return its client if it may run the command ``args``.
 
-        The refusal goes into ACL LOG, unless the client did not ask for the command (``is_probe``).
+        Otherwise raise HttpError, and record the refusal in ACL LOG. Set ``is_probe`` to leave it
+        unrecorded, when the server only wants to know what the client is allowed to see.
         """
         client = self.authenticate()
         refusal = self.service.access.permission_error(client, registry.lookup(args), args)
@@ -159,7 +171,10 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         return client
 
     def not_ready_error(self, reason: str) -> HttpError:
-        """Return a 503 error. The reason names nodes, so only authorized users see it."""
+        """Return a 503 error. It shows ``reason`` only to users who may run STATUS.
+
+        Others just see "not ready", because the reason may name the cluster's nodes.
+        """
         return HttpError(
             HTTPStatus.SERVICE_UNAVAILABLE, reason if self._may_see_status() else "not ready"
         )
@@ -209,7 +224,11 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             self.wfile.write(data)
 
     def send_head(self, status: HTTPStatus, size_bytes: int | None, content_type: str) -> None:
-        """Send the status line and headers. A body without a size ends with the connection."""
+        """Send the status line and the headers.
+
+        If ``size_bytes`` is None, no Content-Length is sent, and the body ends when the connection
+        closes.
+        """
         self.send_response(status)
         if status == HTTPStatus.UNAUTHORIZED:
             self.send_header("WWW-Authenticate", 'Basic realm="kv", charset="UTF-8"')
@@ -233,7 +252,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         Closing with unread input would reset the connection and lose the response. Returns
         whether the client has closed. Raises ConnectionError on a reset.
         """
-        with suppress(OSError):  # already reset, which the next line detects
+        with suppress(OSError):  # if the connection was reset, the ``recv`` below raises that
             self.connection.shutdown(socket.SHUT_WR)
         deadline = RealDeadline(within_s)
         with suppress(TimeoutError):

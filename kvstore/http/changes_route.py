@@ -36,12 +36,16 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     except HttpError as error:
         if error.status != HTTPStatus.SERVICE_UNAVAILABLE or not last_id:
             raise
-        # A reconnecting browser gives up permanently after any status but 200.
+        # A browser that reconnects gives up for good after any status other than 200. So answer 200
+        # with the error as an event-stream comment, and the browser will try again.
         request.wfile.write(b"%b: %b\n\n" % (STREAM_HEADERS, str(error).encode()))
 
 
 def _parse_query(client: Client, query: str, last_id: str) -> tuple[list[bytes], int | None]:
-    """Return the key patterns and the starting revision (None: now). Raises HttpError."""
+    """Return the key patterns, and the revision after which to send changes (None for now).
+
+    Raises HttpError.
+    """
     try:
         fields = parse_qs(
             query, keep_blank_values=True, errors="surrogateescape", max_num_fields=1000
@@ -78,7 +82,8 @@ def _stream_changes(
         service.access.check_subscriptions(client)
         while _is_connected(request):
             pass
-    except KVError as late:  # the client read so slowly that changes were dropped from the history
+    # The client has read so slowly that the node no longer has the changes that it needs next.
+    except KVError as late:
         client.output_buffer.send(encode_error(MessageFormat.EVENTS, late))
     finally:
         client.cancel_push_feeds()

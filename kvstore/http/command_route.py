@@ -2,17 +2,19 @@
 
 ``/command?database=3`` runs it in that database, for users who may run SELECT.
 
-Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
-can list and kill it, and it does not take a slot from health checks. Only CONFIG on a full node runs
-without that, as on a reserved connection (``kvstore/connections/reserved_connections.py``).
+Rule 1: until it has read the response, the caller counts as a client like those on the client port.
+CLIENT LIST and CLIENT KILL see it, and it does not use up the HTTP port's connections, which health
+checks need. The exception is an administration command such as CONFIG on a node that has reached
+--max-clients: it runs without being counted (``kvstore/connections/reserved_connections.py``).
 Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
-Rule 3: an executed command always gets its response, which may have any length and is encoded while
-it is sent.
-Rule 4: the element of a blocking pop is requeued if the client is gone before the response has reached
-its host (``kvstore/feeds/blocking/pop_acks.py``).
+Rule 3: an executed command always gets its response, however long. The response is converted to
+JSON piece by piece while it is sent.
+Rule 4: if the client of a blocking pop disconnects before the response has reached its host, the
+popped element is put back (``kvstore/feeds/blocking/pop_acks.py``).
 
-Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PEP 383).
+Arguments can hold any bytes. In JSON, a byte that is not valid UTF-8 is written as a lone surrogate
+(PEP 383).
 """
 
 from __future__ import annotations
@@ -40,14 +42,15 @@ from kvstore.protocol.resp_to_json import RespToJsonConverter
 from kvstore.protocol.timeouts import STALL_S
 from raft.util.json_input import parse_json
 
-BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
+BODY_DIGITS_MAX: Final = 6  # the most digits of Content-Length, so a body is under 1 MB
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
     """Execute the posted command. Raises HttpError, or OSError if the client is gone."""
     body = _read_body(request)
     client = request.authenticate()
-    if client.user is None:  # first: an unauthenticated client's body is never parsed
+    # Check the login first, so that an unauthenticated client's body is never parsed.
+    if client.user is None:
         text = str(request.service.access.unauthenticated_error())
         raise HttpError(HTTPStatus.UNAUTHORIZED, text)
     argv = _parse_argv(body)
@@ -60,14 +63,17 @@ def handle(request: BaseHttpHandler, query: str) -> None:
 
 
 def prepare_client(client: Client, query: str) -> None:
-    """Set up a client for the commands of the status page, in ``database=``. Raises HttpError."""
-    client.is_readonly = True  # so a secondary's page can show keys as well
-    client.wire_protocol = "resp"  # which has values as they are stored
+    """Prepare a client for the status page's commands, and select the query's ``database=``.
+
+    Raises HttpError.
+    """
+    client.is_readonly = True  # as after READONLY, so that a secondary can show keys too
+    client.wire_protocol = "resp"  # RESP returns values byte for byte, as they are stored
     select_database(client, dict(parse_qsl(query)).get("database", "0").encode())
 
 
 def select_database(client: Client, number: bytes) -> None:
-    """Move a new client to this database, if its user may run that SELECT. Raises HttpError."""
+    """Select a database for a new client, if its user may run that SELECT. Raises HttpError."""
     if number == b"0":
         return
     if refusal := client.service.access.refusal(client, [b"SELECT", number]):
@@ -79,7 +85,7 @@ def select_database(client: Client, number: bytes) -> None:
 
 
 def execute_pipeline(client: Client, commands: Sequence[list[bytes]]) -> list[Reply]:
-    """The replies to a pipeline. Raises HttpError if one is an error."""
+    """Execute ``commands``, and return their replies. Raises HttpError if any is an error."""
     parser = ReplyParser()
     parser.feed(join_encoded(Executor(client).execute(parse_commands([*commands]))))
     replies = parser.take()
@@ -102,7 +108,8 @@ def _read_body(request: BaseHttpHandler) -> bytes:
     if len(size) > BODY_DIGITS_MAX:
         raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
     if request.headers.get("Expect", "").lower() == "100-continue":
-        request.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")  # else curl waits for a second
+        # Without this interim response, curl waits for a second before it sends the body.
+        request.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     return request.rfile.read(int(size))
 
 

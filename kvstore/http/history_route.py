@@ -1,4 +1,4 @@
-"""``GET /history.json``: the last hour's throughput and latency of the whole cluster, for charts."""
+"""``GET /history.json``: the whole cluster's throughput and latency in the last hour."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from raft.util.json_input import parse_json
 
 
 def handle(request: BaseHttpHandler) -> None:
-    """Send the merged samples, and the nodes that are missing from them. Raises HttpError."""
+    """Send all nodes' statistics merged, and the names of any nodes that are not included.
+
+    Raises HttpError.
+    """
     request.authorize(b"CLUSTER")
     queries = request.service.cluster_queries
     answers = queries.query_all(HISTORY_QUERY)

@@ -3,10 +3,13 @@
     /keys?database=0&match=user:*&cursor=0
     {"cursor": "0", "keys": [{"key": "user:1", "type": "hash", "bytes": 312, "ttl_ms": -1}]}
 
-Rule 1: it runs ordinary commands as the caller, so the ACL applies. What the user may not ask about
-a key is null. It is not asked, so that a listing does not flood ACL LOG.
-Rule 2: no value is read. So the size of the values does not matter, and eviction sees no access.
-Rule 3: its commands are not recorded, or the page would lead its own reports.
+Rule 1: the route runs ordinary commands as the caller, so the ACL applies. If the user may not run
+the command for a field, that field is null. The command is not even tried, so that a listing does
+not flood ACL LOG.
+Rule 2: no value is read. So large values do not slow the listing, and it does not count as an
+access for LRU or LFU eviction.
+Rule 3: these commands are left out of the statistics. Otherwise they would top the status page's
+own lists of the busiest commands and clients.
 """
 
 from __future__ import annotations
@@ -23,15 +26,15 @@ from kvstore.http.command_route import execute_pipeline, prepare_client
 from kvstore.protocol.replies import Argv, Reply
 
 SCAN_COUNT: Final = b"500"
-# The command for each field, without the key.
+# The command that gives each field of the response. The key is appended to it.
 _FIELDS: Final = {"type": (b"TYPE",), "bytes": (b"MEMORY", b"USAGE"), "ttl_ms": (b"PTTL",)}
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
-    """Send the next keys. Raises HttpError."""
+    """Run one step of SCAN, and send its keys and the next cursor. Raises HttpError."""
     if request.is_cross_site():
         raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
-    # Latin-1 keeps every byte.
+    # Decode and encode as Latin-1, which preserves every byte of a binary pattern.
     given = {name: text.encode("latin-1") for name, text in parse_qsl(query, encoding="latin-1")}
     scan = [b"SCAN", given.get("cursor", b"0"), b"MATCH", given.get("match", b"*")]
     client = request.authorize(*scan)
@@ -65,5 +68,5 @@ def _is_allowed(client: Client, argv: Argv) -> bool:
 
 
 def _json_value(reply: Reply) -> object:
-    """As in ``/command``, a byte that is not UTF-8 becomes a lone surrogate."""
+    """Convert a reply for JSON. A byte that is not UTF-8 becomes a lone surrogate (PEP 383)."""
     return reply.decode("utf-8", "surrogateescape") if isinstance(reply, bytes) else reply

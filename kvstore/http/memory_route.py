@@ -5,8 +5,9 @@
 | none | the reply to MEMORY OVERVIEW |
 | ``?scan=sample``, ``?scan=all`` | lines of JSON: ``{"progress": [examined, planned]}`` for each page of keys, then ``{"report": ...}`` or ``{"error": "..."}`` |
 
-A scan runs ordinary commands as the caller, so the ACL applies, also if it changes meanwhile. It
-ends with the first line that can't be sent. ``kvstore/commands/memory_report.py`` builds the report.
+A scan runs ordinary commands as the caller, so the ACL applies, even if it changes during the scan.
+If the client disconnects, the scan stops as soon as sending a line fails.
+``kvstore/commands/memory_report.py`` builds the report.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from raft.util.json_input import parse_json
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
-    """Send the overview, or a report. Raises HttpError, or OSError if the client is gone."""
+    """Send MEMORY OVERVIEW's reply or, with ``?scan=``, a report on what takes the memory.
+
+    Raises HttpError, or OSError if the client is gone.
+    """
     if request.is_cross_site():
         raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
     request.authorize(b"MEMORY", b"OVERVIEW")

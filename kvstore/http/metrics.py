@@ -1,6 +1,7 @@
-"""Prometheus metrics for ``/metrics``. Names follow its conventions: base units, ``_total``.
+"""Prometheus metrics for ``/metrics``.
 
-Nothing is counted only for this: a scrape reads what the node already tracks. Needs the package
+Names follow Prometheus' conventions: base units, and ``_total`` for counters. The node keeps no
+figures just for this module: a scrape reads what it tracks anyway. This needs the package
 ``prometheus_client``.
 
 To add a metric, yield it from ``_counters`` or ``_gauges``, with a name that ends in its unit.
@@ -28,15 +29,17 @@ from raft.util.histogram import LatencyHistogram
 if TYPE_CHECKING:
     from prometheus_client import Metric
 
-# As Prometheus' library spells it from 0.23 on.
+# The content type of Prometheus' text format, spelled as in ``prometheus_client`` 0.23 and later.
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-# From 64 µs to 34 s. Shorter and longer durations fall in the first and last bucket.
+# The histograms' buckets, as powers of two in microseconds: from 64 µs to 34 s. Shorter durations
+# fall into the first bucket, and longer ones into +Inf.
 _BUCKETS: Final = range(6, 26)
 
 
 def render_metrics(service: Service) -> tuple[bytes, str]:
-    """Return the metrics text and its content type. Raises ImportError without a usable
-    ``prometheus_client``.
+    """Return the metrics as text, and their content type.
+
+    Raises ImportError if ``prometheus_client`` is missing or unusable.
     """
     from prometheus_client import CollectorRegistry, generate_latest
 
@@ -124,7 +127,8 @@ class _Collector:
         )
         for each in members:
             labels = [each.member.node_id]
-            # A permanent learner may be off for days, which affects only its local applications.
+            # Report no lag for a permanent learner that is unreachable, so that it triggers no
+            # alert. It may be off for days, which affects only the applications on its own machine.
             is_away = each.member.stays_learner and each.link != "up"
             if each.lag is not None and not is_away:
                 lag.add_metric(labels, each.lag)

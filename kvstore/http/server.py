@@ -3,11 +3,11 @@
 | path | answers |
 |---|---|
 | ``/livez`` | 200 while the process works |
-| ``/readyz`` | 200 if this node is ready (``kvstore/health/node_checks.py``), else 503; never on a witness |
-| ``/readyz?primary`` | 200 on the primary alone |
-| ``/metrics`` | ``kvstore/http/metrics.py`` |
-| ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
-| ``/history.json`` | those statistics for the whole cluster |
+| ``/readyz`` | 200 if this node is ready (``kvstore/health/node_checks.py``), else 503; always 503 on a witness |
+| ``/readyz?primary`` | 200 only on the primary |
+| ``/metrics`` | Prometheus metrics: ``kvstore/http/metrics.py`` |
+| ``/status.json`` | the reply to CLUSTER, and this node's statistics of the last hour |
+| ``/history.json`` | the last hour's statistics for the whole cluster |
 | ``/top.json`` | the reply to TOP |
 | ``/troubleshooting?section=`` | a section of the manual, which the status page links to |
 | ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
@@ -17,10 +17,11 @@
 | ``/keys`` | key names with type, size and expiry, for the status page |
 | ``/memory`` | what fills the memory: ``kvstore/http/memory_route.py`` |
 
-The first three need neither a login nor TLS. The reason why a node is not ready names nodes, so it is shown only
-to users who may run STATUS. ``kvstore/http/base_handler.py`` authorizes the rest.
+``/livez`` and ``/readyz`` need neither a login nor TLS. But only users who may run STATUS are told
+why a node is not ready, because the reason may name other nodes. All other paths are authorized by
+``kvstore/http/base_handler.py``.
 
-Runs on the thread ``http``, plus one thread per connection.
+The server runs on the thread ``http``, plus one thread per connection.
 """
 
 from __future__ import annotations
@@ -61,20 +62,28 @@ IDLE_S: Final = 15.0
 class HttpServer(LimitedTCPServer):
     """The HTTP listener. It binds on creation and serves after ``start``."""
 
-    task_reserve_share = 0.5  # so health checks are answered when no thread is left for clients
+    # HTTP connections may use half of the threads that are held in reserve. So health checks are
+    # still answered when the client port gets no more threads.
+    task_reserve_share = 0.5
 
     def __init__(self, settings: Settings, certificates: Certificates | None, clock: Clock) -> None:
         assert settings.http_port is not None
         super().__init__(settings.host, settings.http_port, clock)
         self.settings = settings
-        self.service: Service | None = None  # until the node belongs to a cluster
+        # None until the node has loaded its state and joined a cluster
+        self.service: Service | None = None
         self.startup_status: Callable[[], str] = lambda: "the node starts"
         self._certificates = certificates
-        self._client_slots: set[ConnectionSlot] = set()  # connections that count as clients
+        # The connections that are registered as clients, and so count toward --max-clients.
+        self._client_slots: set[ConnectionSlot] = set()
 
     @property
     def slots_max(self) -> int:
-        """The limit, plus one per client, so that clients never crowd out health checks."""
+        """The most connections that this port may have at a time.
+
+        Connections that are registered as clients, such as ``/changes`` streams, are added to the
+        usual limit. So they never crowd out health checks.
+        """
         return super().slots_max + len(self._client_slots)
 
     def add_client(self, client: Client, slot: ConnectionSlot) -> bool:
@@ -92,7 +101,9 @@ class HttpServer(LimitedTCPServer):
     def close_request(self, request: object) -> None:
         """Release the connection's slot and its client registration."""
         slot = self._slots.get(request)
-        super().close_request(request)  # first, or the limit would briefly be too low
+        # Free the connection's slot before removing it from ``_client_slots``, which lowers
+        # ``slots_max``. In the other order, the server could briefly seem to be over its limit.
+        super().close_request(request)
         if slot is not None and slot in self._client_slots:
             assert self.service is not None
             with self._slot_freed:
@@ -158,7 +169,9 @@ class _Router(BaseHttpHandler):
             function()
         except HttpError as error:
             self.send(error.status, f"{error}\n")
-            self.linger(READ_S)  # the client may have sent more than was read
+            # Wait for the client to close. If a part of its request is still unread, closing now
+            # would reset the connection, and the client could lose the response.
+            self.linger(READ_S)
 
     def _not_found(self) -> None:
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no such page. Start at /")
@@ -244,9 +257,9 @@ class _Router(BaseHttpHandler):
 
 
 class _PlainHealthRouter(_Router):
-    """Answers only health checks, on a connection without TLS to a node with it.
+    """Handles connections without TLS on a node that uses TLS. It answers only health checks.
 
-    Probes and load balancers keep working when a node gets a certificate.
+    So probes and load balancers keep working when a node gets a certificate.
     """
 
     def _run_handler(self, function: Callable[[], None]) -> None:

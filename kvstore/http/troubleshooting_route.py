@@ -1,4 +1,4 @@
-"""``GET /troubleshooting?section=A+slow+disk``: a section of the manual, for the status page's links."""
+"""``GET /troubleshooting?section=A+slow+disk``: a section of the manual, for the status page."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.text.manual_links import MANUAL_ROOT
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
-    """Send the section with its subsections, as plain text. Raises HttpError."""
+    """Send the requested section and its subsections as plain text. Raises HttpError."""
     request.authorize(b"CLUSTER")
     heading = dict(parse_qsl(query)).get("section", "")
     name = "docs/TROUBLESHOOTING.md"
@@ -24,6 +24,7 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     start = re.search(rf"^(#{{2,}}) {re.escape(heading)}$", page, re.MULTILINE)
     if start is None:
         raise HttpError(HTTPStatus.NOT_FOUND, "TROUBLESHOOTING has no such section")
-    # A single # may begin a comment in an example.
+    # The section ends at the next heading of the same or a higher level. A line with a single #
+    # does not count, because it may be a shell comment in an example.
     end = re.compile(rf"^#{{2,{len(start[1])}}} ", re.MULTILINE).search(page, start.end())
     request.send(HTTPStatus.OK, page[start.start() : end.start() if end else None])

@@ -1,7 +1,7 @@
-"""The status page: ``index.html``, its style, and a script for each section.
+"""The status page: ``index.html``, its style sheet, and a script for each section.
 
-The files are sent as one document. Each request needs a login and a thread, and a page that
-arrives in parts could mix two releases during an upgrade.
+All these files are sent as one document. Separate requests would each need a login and a thread,
+and during an upgrade they could mix the files of two releases.
 """
 
 from __future__ import annotations

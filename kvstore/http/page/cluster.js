@@ -23,7 +23,8 @@ async function look() {
   setTimeout(look, document.hidden ? 5000 : 1000);
 }
 
-// For a node that sends no status, and so can't serve a link either.
+// Advice for when the node sends no status. It names a command instead of linking to the manual,
+// because such a node can't serve the manual either.
 const NO_ANSWER_ADVICE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
 const REFUSAL_ADVICE = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
 
@@ -63,7 +64,9 @@ function showSilence() {
   say($("about"), "To see the rest of the cluster, open ", ...links.flatMap((link, i) => i ? [" or ", link] : [link]), ".");
 }
 
-function pageOf(member, status = last) {  // where it probably is: as far from the port for clients as here
+// Link to a member's status page. Its HTTP port is a guess: it is assumed to be as far from its
+// client port as on this node.
+function pageOf(member, status = last) {
   const port = member.port + status.http_port - status.port;
   return make("a", {href: `${location.protocol}//${member.host}:${port}/`}, member.node_id);
 }
@@ -106,7 +109,7 @@ function showProblems({headline, problems, serving}) {
 async function refreshCharts() {
   try {
     if (!document.hidden) drawCharts(await (await fetchFromNode("history.json", {signal: AbortSignal.timeout(5000)})).json());
-  } catch { /* the headline says why */ }
+  } catch { /* look() already reports a node that does not answer */ }
   setTimeout(refreshCharts, 5000);
 }
 
@@ -133,7 +136,8 @@ function roleOf(member, status) {
   return status.primary && status.primary.node_id === member.node_id ? "primary" : member.witness ? "witness" : member.voter ? "secondary" : "learner";
 }
 
-// Long names keep their beginning, their end, or a stretch between: the first that tells them all apart.
+// Shorten long node names to their beginning, their end, or a part from the middle. Use the first of
+// these that keeps all names distinct.
 function nodeLabels(names) {
   const KEPT = 18, isLong = name => name.length > KEPT + 2;
   const middles = Array.from(names.join(""), (_, at) => name => `…${name.slice(at, at + KEPT)}…`);
@@ -169,7 +173,7 @@ function drawNodes(status) {
   for (const ends of cutLinks) drawLink(ends, true);
   for (const member of members) {
     const [x, y] = place.get(member.node_id), role = roleOf(member, status);
-    const labelY = y < center[1] - 1 ? y - 44 : y + 40;  // away from the lines
+    const labelY = y < center[1] - 1 ? y - 44 : y + 40;  // put the label on the outer side, away from the links
     const group = draw("g", {class: `node ${role}${isDown(member, status) ? " gone" : ""}`});
     group.append(draw("title", {}, member.node_id), draw("circle", {cx: x, cy: y, r: 20}),
       draw("text", {x, y: labelY, "text-anchor": "middle", class: "name"}, labels.get(member.node_id)),

@@ -13,9 +13,11 @@ const draw = (name, attributes, text) => {
   if (text !== undefined) node.textContent = text;
   return node;
 };
-// Browsers refuse to fetch a URL that has a login, which a relative one inherits from the page's own.
+// Build an absolute URL without the login. Browsers refuse to fetch a URL with a user and password
+// in it, and a relative URL would inherit them from the page's own.
 const fetchFromNode = (path, options) => fetch(new URL(path, location.origin + location.pathname), options);
-const say = (node, ...parts) => {  // what stands there already keeps its focus
+// Set an element's content, unless its text is unchanged. So a link in it does not lose the focus.
+const say = (node, ...parts) => {
   if (node.textContent !== parts.map(part => part.textContent ?? part).join("")) node.replaceChildren(...parts);
 };
 const wholeNumber = count => count.toLocaleString("en-US");
@@ -31,14 +33,15 @@ const byteSize = bytes => {
 const latency = ms => Math.round(ms) >= 1000 ? `${+(ms / 1000).toFixed(1)} s` : `${+ms.toFixed(ms < 1 ? 2 : ms < 10 ? 1 : 0)} ms`;
 const roundTrip = ms => ms ? latency(ms) : "<1 ms";  // measured in whole milliseconds
 
-// Text has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
+// The node sends each byte that is not valid UTF-8 as a lone surrogate (PEP 383). Show it as \xNN.
 const BYTES = /[\udc80-\udcff]/gu;
 const visible = text => text.replace(BYTES, byte => `\\x${(byte.charCodeAt(0) & 255).toString(16)}`);
 
 // A link to a section of TROUBLESHOOTING, which the node serves.
 const whatToDo = section => ["What to do: ", make("a", {href: `troubleshooting?${new URLSearchParams({section})}`, target: "_blank"}, section)];
 
-// Each column is [title, the content of a row's cell, the class of its cells]. Strings stay text.
+// Each column is [title, a function from a row to its cell's content, the cells' CSS class].
+// Strings are inserted as text, never as HTML.
 function fillTable(table, columns, rows, whenEmpty) {
   const cell = (name, className, content) => make(name, {className: className ?? ""}, content);
   const filled = rows.length ? [

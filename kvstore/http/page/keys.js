@@ -1,11 +1,13 @@
 // The status page's key browser and editor, on /keys and /command.
 "use strict";
 
-let opened = null;  // the key in the form as it is stored: {key, text, isFixed}; null: a new one
+// The stored key that the editor shows, as {key, text, isFixed}; null while a new key is entered.
+// isFixed means that the value can't be edited here.
+let opened = null;
 
 const SHOWN_BYTES_MAX = 200000;
 
-async function request(path, fields, options) {  // in the chosen database
+async function request(path, fields, options) {  // fetches JSON, for the selected database
   const answer = await fetchFromNode(`${path}?${new URLSearchParams({database: $("database").value, ...fields})}`, options);
   if (!answer.ok) throw new Error((await answer.text()).trim());
   return answer.json();
@@ -17,7 +19,7 @@ async function ask(...words) {
   return found.value;
 }
 
-function allow() {  // only what can be done now
+function allow() {  // enables only the controls that can be used now
   const takesWrites = last && last.role === "PRIMARY";
   $("value").readOnly = !takesWrites || Boolean(opened && opened.isFixed);
   $("save").disabled = $("value").readOnly;
@@ -32,14 +34,15 @@ function closeKey() {
   allow();
 }
 
-$("database").addEventListener("change", () => {  // else Delete would hit a key of the same name
+// Close the open key, or Delete would remove the key of the same name in the new database.
+$("database").addEventListener("change", () => {
   closeKey();
   $("found").replaceChildren();
   say($("outcome"), "");
   searchAgain();
 });
 
-function rowOf({key, type, bytes, ttl_ms}) {  // null: the user may not ask that
+function rowOf({key, type, bytes, ttl_ms}) {  // a field is null if the user may not see it
   return make("tr", {},
     make("td", {}, make("button", {type: "button", onclick: event => choose(key, event.target)}, visible(key))),
     make("td", {}, type ?? ""),
@@ -47,8 +50,9 @@ function rowOf({key, type, bytes, ttl_ms}) {  // null: the user may not ask that
     make("td", {className: "number"}, ttl_ms === null ? "" : ttl_ms === -1 ? "never" : duration(Math.max(0, ttl_ms) / 1000)));
 }
 
-let searches = 0;  // only the last one may show its result
-const searchAgain = () => searches && $("search").requestSubmit();  // keys are listed only on request
+let searches = 0;  // counts the searches, so that only the latest shows its result
+// Repeat the last search, if any. Keys are never listed before the user has asked for that.
+const searchAgain = () => searches && $("search").requestSubmit();
 
 $("search").addEventListener("submit", async event => {
   event.preventDefault();
@@ -107,7 +111,7 @@ async function choose(key, button) {
     $("key").value = visible(key);
     $("value").value = visible(text);
     const isLong = new TextEncoder().encode(text).length > SHOWN_BYTES_MAX;
-    // The form drops carriage returns, for example.
+    // A value that the form has altered, for example by dropping carriage returns, is not editable.
     opened = {key, text, isFixed: isCollection || isLong || $("value").value !== text};
     showAs(isCollection);
     allow();
@@ -129,10 +133,11 @@ $("editor").addEventListener("submit", async event => {
   event.preventDefault();
   const old = opened, key = old ? old.key : $("key").value, text = $("value").value;
   if (old && old.text === text) return say($("outcome"), "Nothing was changed.");
-  try {  // what somebody else has written meanwhile is not overwritten
+  try {  // IFEQ and NX keep this from overwriting what someone else has written meanwhile
     if (await ask("SET", key, text, ...old ? ["IFEQ", old.text, "KEEPTTL"] : ["NX"]) === null)
       throw new Error(old ? "someone else has changed this key. Open it again to see the new value" : "this key already exists. Search for it to change it");
-    if (opened === old && (old || $("key").value === key)) opened = {key, text, isFixed: false};  // else the form has moved on
+    // Leave the editor alone if the user has moved on to another key during the request.
+    if (opened === old && (old || $("key").value === key)) opened = {key, text, isFixed: false};
     allow();
     say($("outcome"), "Saved.");
     searchAgain();

@@ -11,7 +11,7 @@ async function fetchMemory(query, signal) {
   return answer;
 }
 
-// ---- Use beside the limit ----
+// ---- Memory use, compared with the limit ----
 
 function showOverview(memory) {
   const {used_bytes: used, limit_bytes: limit, hits, misses, uncounted_nodes: uncounted} = memory;
@@ -19,7 +19,7 @@ function showOverview(memory) {
     ? ` of its limit of ${byteSize(limit)} (${percent(used, limit)}).`
     : `. It has no --max-memory; its machine has ${byteSize(memory.machine_bytes)}.`));
   const share = used / (limit ?? memory.machine_bytes);
-  const isCache = limit && memory.policy.startsWith("allkeys");  // which is full most of the time
+  const isCache = limit && memory.policy.startsWith("allkeys");  // a full cache is normal
   Object.assign($("memory-meter"), {value: share, high: isCache ? 1 : 0.8});
   say($("memory-facts"), `The data takes ${byteSize(memory.data_bytes)}${limit ? ", and the rest is reserved for the process and its buffers" : ""}. `
     + `The process holds ${byteSize(memory.resident_bytes)} now. `

@@ -29,7 +29,8 @@ function showNoTop(reason) {
 
 function showTop(report) {
   $("top-report").hidden = false;
-  $("cause").hidden = !report.cause || "code" in report.cause;  // the list of problems has that one
+  // A cause with a code is already shown in the list of problems.
+  $("cause").hidden = !report.cause || "code" in report.cause;
   if (report.cause) say($("cause"), visible(report.cause.text), " ", ...whatToDo(report.cause.section));
   const missing = Object.entries(report.missing_nodes).map(([name, why]) => ` ${name} ${why}, so its figures are missing.`);
   say($("top-span"), `The whole cluster, in the last ${report.window_s} s.`, ...missing);
