@@ -1,8 +1,9 @@
-"""Finds the members that are loading their data, so that nobody takes them for dead.
+"""Finds the members that are still loading their data, so that they are not reported as down.
 
-Such a member has no links yet, but answers admin requests on its peer port
-(``kvstore/persistence/load_progress.py``). A request to a machine that is off takes seconds, so the requests
-have a thread of their own, ``loading-peers``, which exists only while a member is missing.
+Such a member has no Raft connections yet, but it answers admin requests on its peer port
+(``kvstore/persistence/load_progress.py``). A request to a machine that is off takes seconds to time
+out. So the requests run on a thread of their own, ``loading-peers``, which exists only while some
+member is not connected.
 """
 
 from __future__ import annotations
@@ -23,12 +24,16 @@ class LoadingPeers:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._thread: threading.Thread | None = None
-        self._furthest: dict[
-            str, tuple[float, float]
-        ] = {}  # by name: the highest share, and its time
+        # For each loading member, by name: the highest share of its keys that it has reported as
+        # loaded, and when it first reported that share.
+        self._furthest: dict[str, tuple[float, float]] = {}
 
     def check(self) -> None:
-        """Ask the members without a link, unless the last round still runs. Thread ``watchdog``."""
+        """Start asking each member that is not connected whether it is loading its data.
+
+        Does nothing while the previous round of requests still runs. The thread ``watchdog`` calls
+        this.
+        """
         if self._thread is not None and self._thread.is_alive():
             return
         node = self._service.node
@@ -41,7 +46,7 @@ class LoadingPeers:
         self._thread = threading.Thread(
             target=self._ask, args=[missing], name="loading-peers", daemon=True
         )
-        with suppress(RuntimeError):  # no thread is left: the next check tries again
+        with suppress(RuntimeError):  # no thread could be started; the next check tries again
             self._thread.start()
 
     def _ask(self, members: Sequence[Member]) -> None:

@@ -1,10 +1,15 @@
-"""Checks a node's own passwords: those of ``--password-file``, ``requirepass`` or a variable.
+"""Checks that all nodes have the same *node passwords*, and removes stored copies of them.
 
-Rule 1: nodes compare their passwords by a fingerprint, which is keyed with the cluster secret and
-goes to other nodes only. Clients learn just which nodes differ.
-Rule 2: a node reports itself if no more nodes agree with it than disagree.
-Rule 3: a copy that an older version has stored is removed only while every node with data has the
-same passwords of its own. So the removal refuses no client.
+A node password is a password for the user ``default`` that is configured on the node, by
+``--password-file``, ``requirepass`` or an environment variable. It is not replicated.
+
+Rule 1: nodes compare their passwords by a fingerprint, an HMAC that is keyed with the cluster
+secret. It is sent only to other nodes. Clients learn just which nodes differ.
+Rule 2: a node reports its own passwords as different if it disagrees with more than half of the
+other nodes that it hears from.
+Rule 3: versions before 0.10.0 copied node passwords into the replicated user ``default``, where
+they stay valid even after they are removed from the file. The primary deletes such a copy only
+while every node with data has that same node password, so that no client is locked out.
 
 ``check`` runs on the thread ``watchdog``.
 """
@@ -33,19 +38,21 @@ from raft.core.membership import Member, MemberId
 
 log = logging.getLogger(__name__)
 
-PASSWORDS_MESSAGE: Final = b"PASSWORDS"  # the app message type
-REPEAT_S: Final = 2.0  # of a fingerprint that has not changed, for nodes that have missed it
+PASSWORDS_MESSAGE: Final = b"PASSWORDS"  # the type of the message that carries a fingerprint
+# A node resends its passwords' fingerprint at this interval, for nodes that have missed it.
+REPEAT_S: Final = 2.0
 
 
 class PasswordChecks:
-    """Compares this node's passwords with the other nodes', and with the replicated ``default``."""
+    """Compares this node's passwords with the other nodes', and with the user ``default``."""
 
     def __init__(self, service: Service, secrets: Callable[[], Sequence[bytes]]) -> None:
-        """``secrets`` returns the cluster secrets, this node's own first."""
+        """``secrets`` returns all accepted cluster secrets; this node uses the first."""
         self._service = service
         self._node = service.node
         self._secrets = secrets
-        self._received: dict[MemberId, bytes] = {}  # fingerprints; written by raft-loop
+        # The last password fingerprint from each member. The thread ``raft-loop`` writes it.
+        self._received: dict[MemberId, bytes] = {}
         self._sent, self._sent_s = b"", -math.inf
         service.message_handlers[PASSWORDS_MESSAGE] = self._on_message
 
@@ -53,14 +60,19 @@ class PasswordChecks:
         self._received[member_id.decode()] = fingerprint
 
     def check(self) -> None:
-        """Exchange fingerprints, remove the certain copies, and set the alarms."""
+        """Compare password fingerprints with the other nodes, and set or clear the alarms.
+
+        If all nodes agree, the primary also deletes the copies of their passwords that older
+        versions stored in the replicated user ``default``.
+        """
         service, me = self._service, self._node.identity.member_id
         hashes = service.access.node_hashes
-        # While the secret is rotated, another node may use any of them.
+        # Compute the fingerprint with each accepted cluster secret. While the secret is being
+        # rotated, another node may use any of them.
         own = [_fingerprint(secret, hashes) for secret in self._secrets()]
         others = [each for each in self._node.membership.members if each.member_id != me]
         if self._service.settings.witness and not hashes:
-            return  # it has no data to protect
+            return  # a witness has no data to protect, so it may run without a password
         self._send(others, own[0])
         heard = {
             each: self._received[each.member_id] in own
@@ -89,7 +101,11 @@ class PasswordChecks:
                 self._node.peers.send(each.member_id, message, level=PASSWORD_SOURCES_LEVEL)
 
     def _remove_copies(self, hashes: Collection[str]) -> None:
-        """Raises KVError or a RaftError, also while an older node could make new copies."""
+        """Delete the copies of this node's passwords from the replicated user ``default``.
+
+        Does nothing while the cluster level still allows older nodes, which could store new copies.
+        Raises KVError or a RaftError.
+        """
         store = self._service.store
         copies = suspects(store) & {*hashes}
         if copies and store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:

@@ -1,18 +1,32 @@
-"""Applies or reports the changes in a node's ACL file, or in the ``user`` lines of its redis.conf.
+"""Applies or reports changes in a node's ACL file, or in the ``user`` lines of its redis.conf.
 
-Rule 1: a single node with a redis.conf applies them at its start, before it admits a client.
-Rule 2: a cluster's nodes never do, because a node with an old file would undo a revocation. They report
-each change as a problem, until the user is as its line says.
-Rule 3: a user whose line has got a password never stays open: from the node's next start, it
-admits nobody without one. So that somebody can still import the file, the node takes the line's password
-from those whom the open user would have admitted. If that is ``default``, they may use new users too.
-If no administrator could log in otherwise, they may use new users, and the line of a ``default`` that
-has no password left.
-Rule 4: an upgrade opens no node. Before 0.10.0 lines counted only at the first start, so they may have
-been removed as needless.
+Users are replicated, but each node has its own copy of these files. Each *line* of a file defines
+one user. The replicated state has a *record* of the line that was last applied for each user, and a
+line that differs from its record has changed.
 
-``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, the rest on
-``main``.
+Rule 1: a single node that runs from a redis.conf applies changed lines at its start, before it
+admits any client.
+
+Rule 2: the nodes of a cluster never apply them, because a node with an outdated file would undo a
+revocation. They report each change as a problem until the user matches its line, for example after
+``kv-cluster import``.
+
+Rule 3: if a line gives a password to a user who had none, the node stops admitting that user
+without a password from its next start on, even before the line is imported. Somebody must still be
+able to log in to do the import. So the node honors some unapplied lines, called *early lines*, for
+those clients that could have used an account without a password:
+
+- the line that gives the user a password;
+- the lines of new users, if that user is ``default``, or if no administrator can log in otherwise;
+- the line of ``default``, if that user has no password left and no administrator can log in.
+
+Rule 4: an upgrade never leaves a node without a password. Before version 0.10.0, lines were read
+only at the first start, so an operator may have removed them as no longer needed. So if the line of
+``default`` is missing at the upgrade, and deleting that user's passwords would leave it with none,
+the change is only reported.
+
+``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, and
+the work at the start on the thread ``main``.
 """
 
 from __future__ import annotations
@@ -50,19 +64,21 @@ _AWAITS_LOG: Final = "this node is waiting for the cluster's log, which has the 
 
 
 class UserFiles:
-    """Keeps the replicated users in step with this node's files, or says that they are not."""
+    """Applies this node's ACL file to the replicated users, or reports where the two differ."""
 
     def __init__(self, service: Service, lines: Sequence[User]) -> None:
-        """``lines`` are the users of the files at this start. The node has not started yet."""
+        """``lines`` are the users in the ACL file or redis.conf. The node has not started yet."""
         self._service = service
         settings, store = service.settings, service.store
         self._settings = settings
         self._lines = lines
-        # Once others have joined, rule 2 holds, whatever the flags say.
+        # Only a single node applies its file by itself. Once other nodes have joined, it only
+        # reports changes, even if it is still configured as a single node.
         self._applies = settings.redis.is_single_node and len(service.node.membership.members) <= 1
         self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
-        # An empty state has only the user ``default``, who needs no password. A client that connected
-        # before the node knew better would stay logged in.
+        # A node with an empty state may have to wait for the log before it admits clients. An empty
+        # state has only the user ``default``, who needs no password, and a client that connected
+        # before the real users arrived would stay logged in.
         is_empty = not store.system_value(PEER_AUTH_REQUIRED)
         if self._applies:
             self._must_wait = is_empty or self._is_upgrade or bool(lines or self._recorded_names())
@@ -70,12 +86,18 @@ class UserFiles:
             may_have_users = settings.has_first_users or settings.redis.is_single_node
             self._must_wait = is_empty and may_have_users and not settings.witness
         self._has_started = False
-        self._checked: object = None  # the inputs of the last complete check
+        # The file's content, the users and the passwords at the last complete check. While they
+        # stay the same, the check is skipped.
+        self._checked: object = None
 
     # ---- Thread main ----
 
     def prepare(self) -> str:
-        """Make the users ready for clients. Returns what that still waits for; "" when it is done."""
+        """Bring the users up to date, as far as that is needed before clients are admitted.
+
+        Returns "" when that is done. Otherwise returns a text that says what the node is waiting
+        for, and must be called again.
+        """
         service = self._service
         if self._must_wait and not service.has_caught_up:
             alarms = service.node.status().alarms
@@ -85,7 +107,9 @@ class UserFiles:
             self._applies = False  # another node has joined during the wait
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-            # A full disk can keep the level from rising. Without a change, reads need not wait.
+            # Applying the file needs a higher cluster level, and a full disk can keep the level
+            # from rising. In that case, start anyway if the file has no changes, so that reads are
+            # served.
             if not (rejection := service.write_rejection()) or self._changes(self._lines):
                 why = rejection or "it is raising its level"
                 return f"this node can't apply the users of its files yet: {why}"
@@ -95,9 +119,10 @@ class UserFiles:
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
         if self._must_wait:
-            # The next start decides by the saved state whether it has to wait. A survivor that waited
-            # for a majority could not be asked for its data.
-            with suppress(OSError):  # which is a problem of its own, SAVE_FAILS
+            # Save the state with the users, so that the next start does not find it empty and wait
+            # for the log again. If the majority were lost by then, this node would wait for ever,
+            # and nobody could connect to rescue its data.
+            with suppress(OSError):  # a failed save is reported anyway, as SAVE_FAILS
                 service.node.save_state()
         changes = self._changes(self._lines)
         service.access.early_lines = self._early_lines(changes)
@@ -108,7 +133,10 @@ class UserFiles:
         return ""
 
     def _apply_changes(self) -> None:
-        """Raises KVError or a RaftError. It can be repeated after any step."""
+        """Apply the file's changed lines to the replicated users, and record them as applied.
+
+        Raises KVError or a RaftError. It is safe to call this again after a failure at any point.
+        """
         for each in self._changes(self._lines):
             if self._is_doubtful(each) and not each.has_effect(()):
                 self._write(FILE_USER, each.name, HELD + _text(each.line))
@@ -120,12 +148,18 @@ class UserFiles:
             self._write(FILE_USER, each.name, _text(each.line))
 
     def _is_doubtful(self, change: LineChange) -> bool:
-        """Whether a change from before the upgrade is only reported, because it may not be meant."""
+        """Whether a change in the file should only be reported, because it may be unintended.
+
+        That concerns changes that are found at the upgrade from a version before 0.10.0, which read
+        the file only at the first start. Such a change stays held back at later starts too.
+        """
         service = self._service
         if change.line is not None:
             has_lost_records = self._is_upgrade and service.store.system_value(OLD_DEFAULT_USER)
             return change.is_held or bool(has_lost_records and change.may_undo_a_command)
-        if change.name == DEFAULT_USER:  # rule 4
+        # The line of ``default`` was removed. An upgrade must not leave the node without a
+        # password.
+        if change.name == DEFAULT_USER:
             would_open = change.result is None and not service.access.node_hashes
             return would_open and (self._is_upgrade or change.is_held)
         return change.is_held or (self._is_upgrade and not self._lines)
@@ -133,7 +167,11 @@ class UserFiles:
     # ---- Thread watchdog ----
 
     def check(self) -> None:
-        """Record the changes that an import or a command has applied, and report the others."""
+        """Compare the ACL file with the replicated users, and report lines that are not applied.
+
+        A changed line that an import or ACL SETUSER has meanwhile put into effect is recorded as
+        applied.
+        """
         service, settings = self._service, self._settings
         has_files = settings.has_first_users or settings.redis.is_given
         if settings.witness or not (has_files and self._has_started and service.has_caught_up):
@@ -148,12 +186,17 @@ class UserFiles:
         self._report_open_users()
 
     def _compare(self) -> str:
-        """The text of the alarm. Raises KVError or a RaftError."""
+        """Return the text of the alarm about lines of the ACL file that are not applied, or "".
+
+        Lines that already match their user are recorded as applied. Raises KVError or a RaftError.
+        """
         access, path = self._service.access, self._settings.acl_file
-        if access.early_lines:  # also if the file is gone or wrong
+        # Stop honoring lines ahead of their import once that is no longer needed. Do it before
+        # reading the file, so that it also happens if the file is missing or invalid.
+        if access.early_lines:
             self._drop_early_lines(self._changes(self._lines))
         if path is not None and not self._applies and not os.path.exists(path):
-            return ""  # a cluster that exists does not need its file
+            return ""  # a cluster keeps its users in the replicated state, and needs no file
         try:
             lines = [each.user for each in read_user_lines(self._settings)]
         except AclFileError as error:
@@ -175,7 +218,10 @@ class UserFiles:
         return f"these users are not as {path or 'redis.conf'} says: {', '.join(shown)}"
 
     def _drop_early_lines(self, unapplied: Sequence[LineChange]) -> None:
-        """Drop, for good, the early lines that these changes no longer call for."""
+        """Stop honoring lines ahead of their import, unless ``unapplied`` still calls for that.
+
+        This only ever removes such lines. None is added until the node's next start.
+        """
         access, still = self._service.access, self._early_lines(unapplied)
         access.early_lines = {
             name: line for name, line in access.early_lines.items() if still.get(name) == line
@@ -183,7 +229,10 @@ class UserFiles:
         self._service.on_acl_change()
 
     def _file_content(self) -> bytes | int | None:
-        """The bytes of the ACL file, or the number of the error. A file's time can't be trusted."""
+        """Return the ACL file's bytes, the errno if it can't be read, or None if there is none.
+
+        Changes are detected by content, because a file's modification time is not reliable.
+        """
         if self._settings.acl_file is None:
             return None
         try:
@@ -212,7 +261,11 @@ class UserFiles:
             return recorded_names(self._service.store)
 
     def _early_lines(self, unapplied: Sequence[LineChange]) -> dict[str, User]:
-        """The lines that count before their import: rule 3."""
+        """Return the unapplied lines that this node honors even before they are imported.
+
+        They let an operator log in to do the import, although the node now demands a password of a
+        user who had none. Rule 3 of this module lists them.
+        """
         store, has_node_password = self._service.store, bool(self._service.access.node_hashes)
         if not unapplied:
             return {}
@@ -226,11 +279,14 @@ class UserFiles:
         users = (
             replicated_user(name, store.system_value(USER + encode_arg(name))) for name in names
         )
-        # An import may have closed ``default``, and have yet to add the administrator.
+        # Check whether any administrator can still log in. An unfinished import may have restricted
+        # ``default`` without having added the new administrator yet.
         is_stuck = not (has_node_password or has_administrator(filter(None, users)))
         if is_stuck or any(each.name == DEFAULT_USER for each in closing):
             closing += [each for each in unapplied if each.is_new_user]
-        if is_stuck:  # as when an upgrade has removed the copy of a node's password
+        # ``default`` may need a password and have none, as when an upgrade has removed its stored
+        # copy of a node's password. Then honor its line too.
+        if is_stuck:
             closing += [
                 each
                 for each in unapplied
@@ -242,7 +298,11 @@ class UserFiles:
         return line_changes(self._service.store, lines, self._recorded_names())
 
     def _write(self, prefix: bytes, name: str, text: bytes, level: int = USERS_LEVEL) -> bool:
-        """Set a user or its record; returns whether that has changed it."""
+        """Set the system key ``prefix + name``, and return whether that has changed its value.
+
+        With the prefix USER, the key holds a user. With FILE_USER, it holds the line of the ACL
+        file that was last applied for that user.
+        """
         return self._service.proposer.update_system_key(
             prefix + encode_arg(name),
             level,

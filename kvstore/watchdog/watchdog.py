@@ -1,19 +1,25 @@
 """Periodic health checks, on the thread ``watchdog``.
 
-1. State files were deleted: the process exits, because what it saves from then on is lost.
-2. The certificate nears its expiry: this is reported. The password file has changed: it is reloaded.
-3. This node, or every node, has a new address: the cluster is informed.
-4. --join leads to another cluster: this one takes no writes as long as it is empty.
-5. The node was removed from the cluster while it was down: the process exits.
-6. The log says that peers must authenticate from now on: the secret is recorded with the data.
-7. --databases asks for more databases than there are: the increase is proposed.
-8. The archived log or old backups take space that the node needs: the oldest are deleted.
-9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
-10. The nodes' passwords differ, or the users are not as the ACL file says: this is reported.
-11. A member has no link: it is asked whether it is loading its data.
+1. If the state file was deleted, the process exits, because all that it saved from then on would
+   be lost.
+2. If the TLS certificate is about to expire, that is reported. If the password file has changed,
+   it is reloaded.
+3. If this node has a new address, it tells the cluster. If all nodes have, they find each other
+   through --join.
+4. If --join leads to another cluster, that is reported, and this cluster takes no writes as long
+   as it is empty.
+5. If the node was removed from the cluster while it was down, the process exits.
+6. Once the log says that peers must authenticate, that is enforced, and the cluster secret is saved
+   in the data directory.
+7. If --databases asks for more databases than there are, the increase is proposed.
+8. If the archived log takes disk space that the node needs, its oldest segments are deleted.
+9. If a ``save`` point is reached, a thread writes ``dump.rdb``.
+10. If the nodes' passwords differ, or the users do not match the ACL file, that is reported.
+11. If a member is not connected, it is asked whether it is still loading its data.
 
-It queries other nodes through ``kvstore/bootstrap/admin_client.py``. In a partition each query waits for
-its timeout, so what must be punctual belongs in ``kvstore/connections/cron.py``.
+The checks query other nodes through ``kvstore/bootstrap/admin_client.py``. During a network
+partition each query waits for its timeout, which delays all later checks. So periodic work that
+must be punctual belongs in ``kvstore/connections/cron.py``.
 """
 
 from __future__ import annotations
@@ -52,7 +58,8 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 OTHER_CLUSTERS_INTERVAL_S: Final = 2.0
 CERTIFICATE_INTERVAL_S: Final = 2.0
-FIRST_CONTACT_S: Final = 5.0  # by then a newly added node has heard from the primary
+# A newly added node sets an alarm if it has heard nothing from the primary after this long.
+FIRST_CONTACT_S: Final = 5.0
 
 
 class HealthChecks:
@@ -82,11 +89,13 @@ class HealthChecks:
         self._stopping = threading.Event()
         self._loading_peers = LoadingPeers(service)
         self._databases_message = ""
-        self._next_certificate_check_s = 0.0  # the next time (monotonic)
-        # When this was last so (monotonic):
+        self._next_certificate_check_s = 0.0  # a monotonic time, like the next three fields
+        # When the nodes in --join were last asked which cluster they belong to.
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
-        self._heard_s = self._service.clock.now_s()  # the node was a member, and heard of a leader
-        self._unremoved_s = self._heard_s  # no leader said that the node was removed
+        # When this node last had a leader and was itself listed as a member.
+        self._heard_s = self._service.clock.now_s()
+        # The last check at which no primary reported this node as removed.
+        self._unremoved_s = self._heard_s
 
     def stop(self) -> None:
         """Stop the checks. Any thread."""
@@ -109,8 +118,9 @@ class HealthChecks:
             self._service.rdb_saver.cron()
             if self._service.store.system_value(PEER_AUTH_REQUIRED):
                 self._auth_policy.require()
-            # A node that hears a leader has the right secret. In-memory data does not outlive the
-            # process.
+            # Save the cluster secret in the data directory once it has proved right, which hearing
+            # a leader shows. With --in-memory there is no point, because that directory does not
+            # outlive the process.
             if (
                 self._node.has_leader
                 and self._auth_policy.is_required()
@@ -164,7 +174,10 @@ class HealthChecks:
     # ---- Addresses ----
 
     def _check_address(self, me: Member | None) -> None:
-        """Report this node's address until the cluster has it. ``me`` is the cluster's record."""
+        """Tell the cluster this node's address, if the membership lacks it or has another one.
+
+        ``me`` is this node's entry in the membership, or None if it has none.
+        """
         here = joining_member(self._node.identity, self._settings)
         alarm = ""
         if me is not None:
@@ -172,8 +185,8 @@ class HealthChecks:
             if here != me:
                 alarm = self._report_address(here)
         elif not (self._node.has_leader or self._node.membership.members):
-            # It was added, but has not heard from any member since. At first that is no cause for
-            # alarm.
+            # This node was added to a cluster, but has not heard from any member since, so they may
+            # have a wrong address for it. Right after the join, such silence is no cause for alarm.
             alarm = self._report_address(here)
             if not alarm and self._service.clock.now_s() - self._heard_s > FIRST_CONTACT_S:
                 alarm = (
@@ -183,7 +196,9 @@ class HealthChecks:
 
     def _report_address(self, here: Member) -> str:
         """Report the new address to the cluster. Returns why that failed; "" on success."""
-        if self._node.is_leader:  # the others would only send it back to its old address
+        # The leader updates its address itself. The other nodes would only redirect the request to
+        # the leader, at its old address.
+        if self._node.is_leader:
             with suppress(KVError, RaftError):
                 admin_commands.update_member_address(self._node, here)
             return ""
@@ -214,7 +229,11 @@ class HealthChecks:
         return (self._admin_client.request(address, "STATUS") or {}).get("cluster_id")
 
     def _discover_moved_members(self) -> None:
-        """If all nodes have moved, no address in the log is right any more. --join may have them."""
+        """Look for other members at the addresses in --join, and connect to those found.
+
+        If all nodes have moved at once, no address in the log is right any more, but --join may
+        have the new ones.
+        """
         identity = self._node.identity
         for address in self._settings.join:
             answer = self._admin_client.request(address, "STATUS") or {}
@@ -231,7 +250,10 @@ class HealthChecks:
     # ---- Other clusters ----
 
     def _check_for_other_clusters(self) -> None:
-        """Detect a second cluster that was bootstrapped by mistake: they must not both take writes."""
+        """Set an alarm if a node in --join belongs to another cluster.
+
+        Then two clusters were bootstrapped by mistake, and they must not both take writes.
+        """
         if self._service.clock.now_s() - self._asked_for_clusters_s < OTHER_CLUSTERS_INTERVAL_S:
             return
         self._asked_for_clusters_s = self._service.clock.now_s()
@@ -246,8 +268,8 @@ class HealthChecks:
         for address in named:
             answer = None if address in members else self._admin_client.request(address, "STATUS")
             if answer is not None and answer.get("cluster_id") is None:
-                # That node waits for a cluster, and may know of none. Asking it tells it of this
-                # one.
+                # That node has not joined any cluster yet, and may not know of one. A join request
+                # tells it that this cluster exists.
                 self._admin_client.request_join(address, joining_member(identity, self._settings))
             elif answer is None or answer["cluster_id"] == identity.cluster_id:
                 continue
@@ -268,19 +290,21 @@ class HealthChecks:
 
     def _check_membership(self, me: Member | None) -> None:
         """Exit if the node was removed from the cluster."""
-        # A removed node that starts from a later state hears a leader now and then, but is no
-        # member.
+        # Hearing a leader is not enough. A removed node whose saved state already includes its
+        # removal may still hear one now and then, so it must also be listed as a member.
         if self._node.has_leader and me is not None:
             self._heard_s = self._unremoved_s = self._service.clock.now_s()
         timeout_s = self._settings.election_timeout_max_s
         silent_s = self._service.clock.now_s() - self._heard_s
-        is_cut_off = silent_s > 2 * timeout_s  # an election may have to be repeated
+        # Long enough for an election that has to be repeated once.
+        is_cut_off = silent_s > 2 * timeout_s
         if silent_s > timeout_s:
             self._discover_moved_members()
         if not is_cut_off or not self._primary_reports_removal():
             self._unremoved_s = self._service.clock.now_s()
-        # Wait for a while: the leader that says so may be about to lose the leadership, and with it
-        # the entry that removes this node.
+        # If only a primary's reply says that this node was removed, wait for an election timeout
+        # before exiting. That primary may be about to lose its leadership, and the entry that
+        # removes this node may then never be committed.
         if (
             self._node.internal.is_removed
             or self._service.clock.now_s() - self._unremoved_s > timeout_s
@@ -292,12 +316,16 @@ class HealthChecks:
             self._request_exit(EXIT_REMOVED)
 
     def _primary_reports_removal(self) -> bool:
-        """Whether a primary says that this node was removed. Raft can't tell a node that was down."""
+        """Ask the primary for its members, and return True if this node is not among them.
+
+        A node that was down when it was removed never gets that log entry, so it has to ask.
+        """
         identity = self._node.identity
         for member in self._node.membership.members:
             answer = self._admin_client.request(Address(member.host, member.port), "CLUSTER")
             if answer is not None and isinstance(primary := answer.get("primary"), dict):
-                # The primary may have joined later, so that this node does not know it.
+                # Follow the reply to the primary. It may have joined while this node was down, and
+                # so be missing from this node's list of members.
                 answer = self._admin_client.request(
                     Address(primary["host"], primary["port"]), "CLUSTER"
                 )
