@@ -1,10 +1,11 @@
-"""The record of Redis' data files that a node has written, loaded, or passed over.
+"""A node's record of the Redis data files (dumps and AOF) that it has written, loaded or ignored.
 
-With it, a node tells its own dump from one that a Redis or an operator has put in its place. It is
-``redis-files.json`` in the data directory. A file is identified by its name and its content, so a
-volume may be copied or mounted elsewhere.
+The record lets a node tell its own ``dump.rdb`` from one that a Redis or an operator has put in its
+place. It is the file ``redis-files.json`` in the data directory. A file is identified by its name
+and its content, so the record stays valid if a volume is copied or mounted elsewhere.
 
-``kvstore/in_place_of_redis/redis_data.py`` uses it at the start, and ``rdb_saves.py`` during a save.
+``kvstore/in_place_of_redis/redis_data.py`` uses the record at each start, and ``rdb_saves.py``
+during a save.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ _RECORD_NAME: Final = "redis-files.json"
 
 
 class Origin(StrEnum):
-    """What a file is to this node."""
+    """Whether this node has written a Redis data file, loaded it, or neither."""
 
-    SAVED = "saved"  # the node wrote it, and may overwrite it
-    ORIGINAL = "seen"  # it was there when the first start loaded Redis' data
-    IGNORED = "ignored"  # the node lacks its data, and says so at each start
-    NEW = "new"  # it is not in the record
+    SAVED = "saved"  # the node wrote the file, and may overwrite it
+    ORIGINAL = "seen"  # the file was there when the node loaded Redis' data at its first start
+    IGNORED = "ignored"  # the node has not loaded the file, and warns of that at each start
+    NEW = "new"  # the node has not seen the file before
 
 
 class KnownFile(NamedTuple):
-    """One version of a file."""
+    """A Redis data file at one moment, identified by its name, size, time and SHA-256 digest."""
 
     name: str
     size_bytes: int
@@ -42,24 +43,31 @@ class KnownFile(NamedTuple):
 
     @property
     def is_sent_copy(self) -> bool:
-        """Whether this is a dump that the node has sent to a client, which may store it anywhere."""
+        """Whether this describes a dump that the node has sent to a client (``redis-cli --rdb``).
+
+        The client may store that dump anywhere, so the entry has no modification time.
+        """
         return not self.modified_ns and self.origin is Origin.SAVED
 
 
 class KnownFiles:
-    """The record in one data directory, as it was last read or written."""
+    """The content of ``redis-files.json``: the Redis data files that this node knows."""
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _RECORD_NAME
         self.files: list[KnownFile] = []
-        self.exists = False  # a store of 0.9.0 or earlier has no record
+        self.exists = False  # whether the record was found; versions up to 0.9.0 write none
         with suppress(OSError, ValueError, TypeError):
             rows = map(KnownFile._make, json.loads(self._path.read_bytes()))
             self.files = [row._replace(origin=Origin(row.origin)) for row in rows]
             self.exists = True
 
     def identify(self, path: Path, name: str = "") -> KnownFile:
-        """Describe a file, which has or will get this name. Raises OSError if it is missing."""
+        """Describe the file at ``path``, with the origin that the record has for its content.
+
+        ``name`` is the name to use if the file is about to be renamed. Raises OSError if the file
+        is missing.
+        """
         name, status = name or path.name, path.stat()
         stamp = name, status.st_size, status.st_mtime_ns
         if unchanged := next((each for each in self.files if each[:3] == stamp), None):
@@ -73,23 +81,26 @@ class KnownFiles:
         return KnownFile(*stamp, digest, next((each.origin for each in same), Origin.NEW))
 
     def recognize(self, path: Path) -> KnownFile:
-        """Like ``identify``, but a file whose size rules out every known one is not read."""
+        """Like ``identify``, but do not hash a file whose name and size match no known file."""
         status = path.stat()
         if any(each[:2] == (path.name, status.st_size) for each in self.files):
             return self.identify(path)
         return KnownFile(path.name, status.st_size, status.st_mtime_ns, "", Origin.NEW)
 
     def sent_copies_among(self, files: Iterable[KnownFile]) -> list[KnownFile]:
-        """The rows of sent copies that have the content of one of these files."""
+        """Return the entries for dumps sent to clients whose content matches one of ``files``."""
         digests = {each.digest for each in files}
         return [each for each in self.files if each.is_sent_copy and each.digest in digests]
 
     def without_sent_copies(self, but: Iterable[KnownFile]) -> list[KnownFile]:
-        """All rows, but of sent copies only those that are among these files."""
+        """Return all entries except those for dumps that were sent to clients.
+
+        The entry for a sent dump is kept if one of the files in ``but`` has its content.
+        """
         return [*(e for e in self.files if not e.is_sent_copy), *self.sent_copies_among(but)]
 
     def replace(self, files: Iterable[KnownFile]) -> None:
-        """Make these files the durable record. Raises OSError."""
+        """Replace the record's entries by ``files``, and write it durably. Raises OSError."""
         files = [*files]
         if self.exists and files == self.files:
             return

@@ -1,11 +1,12 @@
 """SAVE and BGSAVE: write all keys to ``dump.rdb``, for backup scripts that copy that file.
 
-The node reads such a file only at its first start, because its log has every write. Each save writes
-a new file, which replaces the old one once it is complete and synced. After a failure, the old file
-and LASTSAVE are unchanged.
+The node does not need this file for durability, because its log has every write. It loads a dump
+only at its first start. Each save writes a new file, which replaces the old one once it is complete
+and synced. After a failure, the old file and LASTSAVE are unchanged.
 
-Rule: a save overwrites only what this node has saved. Any other dump is renamed, and stays. Of those
-that ``redis-cli --rdb`` has fetched from this node, only the last stays.
+Rule: a save overwrites only a dump that this node has saved, or an aborted copy of one. Any other
+dump is kept under a new name. A dump that ``redis-cli --rdb`` has fetched from this node is kept as
+``dump.rdb.fetched``, where it replaces the previous such dump.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from raft.storage.large_files import freed_in_steps
 
 log = logging.getLogger(__name__)
 
-RETRY_S: Final = 60.0  # after a scheduled save has failed
+RETRY_S: Final = 60.0  # after a failed save, no automatic save starts for this long
 
 
 class RdbSaver:
-    """Writes ``dump.rdb``, and keeps the persistence fields of INFO."""
+    """Writes ``dump.rdb``, and tracks the figures for the persistence section of INFO."""
 
     def __init__(
         self,
@@ -48,10 +49,10 @@ class RdbSaver:
         data_dir: Path,
         has_caught_up: Callable[[], bool],
     ) -> None:
-        """``open_snapshot`` saves the state first. The file goes to ``path``.
+        """Prepare to write dumps to ``path``.
 
-        ``has_caught_up`` reports whether the node has applied everything committed before it
-        started.
+        ``open_snapshot`` saves the node's state, and returns a snapshot of it. ``has_caught_up``
+        reports whether the node has applied everything that was committed before it started.
         """
         self._machine = machine
         self._open_snapshot = open_snapshot
@@ -59,20 +60,23 @@ class RdbSaver:
         self._data_dir = data_dir
         # Guards _began_s, so that only one save runs at a time. Notified when one has ended.
         self._idle = threading.Condition()
-        self._record_lock = threading.Lock()  # held while ``KnownFiles`` is read and replaced
+        # Held while the record of known dump files (``KnownFiles``) is read and rewritten.
+        self._record_lock = threading.Lock()
         self._is_stopping = False
-        self._began_s: float | None = None  # None: no save is running
+        self._began_s: float | None = None  # when the running save began; None if none is running
         self._tried_s = -RETRY_S
         self._has_caught_up = has_caught_up
-        # The revision in the newest file or, before the first save, when this node caught up. It
-        # can't default to 0, because a new cluster's first revision is a Unix time.
+        # The store's revision (its count of changes) as of the last dump. Before the first dump, it
+        # is the revision at which this node caught up. Starting at 0 would report a huge number of
+        # changes, because a new cluster's revisions start from the Unix time.
         self._revision: int | None = None
-        # Unix time of the last save. As in Redis, it is the start time until the first one.
+        # The Unix time of the last save. Before the first save it is the node's start time, as in
+        # Redis.
         self.last_save_s = int(time.time())
         self.took_s = -1  # the duration of the last save
         self.count = 0
-        self._has_field_expiry = False  # at the last save
-        self.last_error = ""  # why the last save failed
+        self._has_field_expiry = False  # whether any hash field had an expiry at the last save
+        self.last_error = ""  # why the last save failed; "" if it succeeded
         # The (seconds, changes) pairs of CONFIG SET save.
         self.points: tuple[tuple[int, int], ...] = ()
 
@@ -87,7 +91,8 @@ class RdbSaver:
         """The number of changes since the last save."""
         store = self._machine.store
         if self._revision is None and self._has_caught_up():
-            # Clients may have written already. Keys that the state file lacks are such changes.
+            # Start counting now. But clients may have written since the start, so count each key
+            # that is not yet in the state file as one change.
             self._revision = store.revision - min(store.dirty_count, len(store))
         return 0 if self._revision is None else store.revision - self._revision
 
@@ -112,15 +117,19 @@ class RdbSaver:
         age_s, changes = time.time() - self.last_save_s, self.unsaved_changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
         if is_due and self._machine.clock.now_s() >= self._tried_s + RETRY_S:
-            with suppress(BadRequestError):  # a save is running, or the next call retries
+            with suppress(BadRequestError):  # already saving, or no thread; a later call retries
                 self.start_background_save()
 
     def save_at_shutdown(self) -> None:
-        """With save points, write the last dump, as Redis does. A failure is only logged."""
-        self.record_sent_copy(None)  # whoever brings it back from now on wants to restore it
+        """Write a final dump if ``save`` points are set, as Redis does. Only log a failure."""
+        # Forget the dump that was last sent to a client. If someone puts that file in place while
+        # the node is stopped, they want to restore it, so the next start must not pass over it.
+        self.record_sent_copy(None)
         if not self.points:
             return
-        self._is_stopping = True  # a service manager waits only for seconds
+        # Write this dump at normal priority, because a service manager waits only seconds for the
+        # exit.
+        self._is_stopping = True
         with self._idle:
             self._idle.wait_for(lambda: self._began_s is None)
         log.info("saving %s before the node exits", self._path)
@@ -128,12 +137,15 @@ class RdbSaver:
             self.save()
 
     def record_sent_copy(self, copy: Path | None) -> None:
-        """Remember the file that a client is about to get: a backup job may put it in the dump's place.
+        """Remember the content of ``copy``, a dump that is about to be sent to a client.
 
-        The last one is forgotten, unless it is the dump by now.
+        A backup job may store it as this node's ``dump.rdb``, and the node must then recognize it
+        as its own. The previously sent dump is forgotten, unless it has become ``dump.rdb``. With
+        ``copy=None``, nothing new is remembered.
         """
         path = self._path
-        with self._record_lock, suppress(OSError):  # the client gets its copy on a full disk too
+        # Ignore disk errors, so that the client gets its dump even if the disk is full.
+        with self._record_lock, suppress(OSError):
             record = KnownFiles(self._data_dir)
             if not record.exists or not (copy or any(each.is_sent_copy for each in record.files)):
                 return
@@ -160,7 +172,8 @@ class RdbSaver:
         assert self._began_s is not None
         try:
             self._revision = self._write_file()
-            # Backup scripts wait for LASTSAVE to change, even within the same second.
+            # Backup scripts wait for LASTSAVE to change, so it must grow even if two saves end
+            # within the same second.
             self.last_save_s = max(int(time.time()), self.last_save_s + 1)
             self.took_s = self.current_save_duration_s
             self.count += 1
@@ -174,7 +187,7 @@ class RdbSaver:
             self._mark_ended()
 
     def _write_file(self) -> int:
-        """Write and install the file. Returns its revision."""
+        """Write the dump, move it into place, and return the store's revision that it contains."""
         reader = self._open_snapshot()
         try:
             with (
@@ -188,7 +201,11 @@ class RdbSaver:
             reader.close()
 
     def _install(self, written: Path) -> None:
-        """Make a complete file the dump. The record knows both dumps until that is durable."""
+        """Move the finished file ``written`` into place as ``dump.rdb``.
+
+        The record of known files lists both the old and the new dump until the rename is durable.
+        So after a crash, the node recognizes whichever is there.
+        """
         path, record = self._path, KnownFiles(self._data_dir)
         draft = path.with_name(f"{path.name}.new")
         try:
@@ -198,9 +215,12 @@ class RdbSaver:
             new = record.identify(draft, path.name)._replace(origin=Origin.SAVED)
             old = record.identify(path) if path.is_file() else None
             if old is not None:
-                with suppress(OSError):  # a backup job may read it as another user
+                # Keep the old dump's permissions, because a backup job may read it as another user.
+                with suppress(OSError):
                     shutil.copymode(path, draft)
-                if record.sent_copies_among([old]):  # it may have been put there to restore it
+                # A client fetched the old dump from this node. Keep it, because it may have been
+                # put here in order to restore it.
+                if record.sent_copies_among([old]):
                     self._keep_as(path.with_name(f"{path.name}.fetched"))
                 elif old.origin is not Origin.SAVED and not is_aborted_copy(path):
                     self._set_aside(old)
@@ -210,7 +230,8 @@ class RdbSaver:
                 sync_directory(path.parent)
         finally:
             draft.unlink(missing_ok=True)
-        # Redis' directory may be another one, with a dump of the same name that stays.
+        # Drop the replaced dump from the record. Keep other entries with the same name: if saves go
+        # to another directory than Redis' own, Redis' dump is still there.
         others = (
             each
             for each in record.files
@@ -223,7 +244,7 @@ class RdbSaver:
     def _keep_as(self, kept: Path) -> None:
         kept.unlink(missing_ok=True)
         try:
-            os.link(self._path, kept)  # so that a crash leaves a dump under the usual name
+            os.link(self._path, kept)  # link, not rename, so that a dump remains after a crash
         except OSError:  # the file system has no hard links, or it is another user's file
             self._path.replace(kept)
 
@@ -244,7 +265,7 @@ class RdbSaver:
             )
 
     def _warn_of_field_expiry(self) -> None:
-        """Warn when the file begins to have expiry that Redis would not restore."""
+        """Warn when dumps begin to have hash field expiries, which Redis would not restore."""
         before = self._has_field_expiry
         with self._machine.lock:
             databases = self._machine.store.databases

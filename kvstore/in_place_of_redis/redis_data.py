@@ -1,12 +1,16 @@
 """What a starting node does about the dump and the append-only files (AOF) in Redis' directory.
 
-Rule 1: the first start of a single node loads what Redis would load. It builds the state in memory,
-saves it, and only then founds a cluster. Until that has its id, each start begins again.
-Rule 2: the node changes none of those files. A save renames a dump that it has not written.
-Rule 3: no file is passed over silently. One that has changed since the node last saw it stops a
-single node, and gets a warning from any other.
+Rule 1: at its first start, a single node loads the files that Redis would load. It builds the state
+in memory, saves it, and only then creates its cluster. If it is interrupted before the cluster has
+an id, the next start begins the load again.
+Rule 2: the node never changes Redis' files. If SAVE would overwrite a dump that the node has not
+written, that dump is renamed instead.
+Rule 3: the node never ignores a file silently. If a dump has appeared or changed since the node
+last ran, a single node refuses to start, and a node of a cluster logs a warning. The same holds for
+an AOF, except that without ``appendonly yes`` it only causes a warning.
 
-Runs on thread ``main``. ``redis_replay.py`` reads the files, and ADR 60 has the reasons.
+This runs on the thread ``main``. ``redis_replay.py`` reads the files. The reasons are in
+docs/adr/0060.
 """
 
 from __future__ import annotations
@@ -50,10 +54,13 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-_UNFINISHED: Final = "unfinished-load"  # a file: the state and the log may hold a part of a load
-_LOADED: Final = "loaded-from-redis"  # a file: the store began with Redis' data
-_REDIS_SAVE_POINTS: Final = ((3600, 1), (300, 100), (60, 10000))  # its default
-_MEMORY_STEP_BYTES: Final = 16 << 20  # to which a recommended maxmemory is rounded up
+# A marker file in the data directory. While it exists, the state and the log may hold only a part
+# of Redis' data.
+_UNFINISHED: Final = "unfinished-load"
+# A marker file in the data directory, which says that the node's first data came from Redis.
+_LOADED: Final = "loaded-from-redis"
+_REDIS_SAVE_POINTS: Final = ((3600, 1), (300, 100), (60, 10000))  # Redis' default ``save``
+_MEMORY_STEP_BYTES: Final = 16 << 20  # error messages round a suggested maxmemory up to this
 
 
 class RedisDataError(Exception):
@@ -68,7 +75,10 @@ def _names(paths: Iterable[Path]) -> str:
 
 
 def discard_unfinished_load(settings: Settings, disk: ReplicationLog) -> None:
-    """Empty a directory without a cluster id, if a load was interrupted in it. Raises OSError."""
+    """Discard the state and the log if the last start was interrupted while it loaded Redis' data.
+
+    Call this only for a data directory that has no cluster id yet. Raises OSError.
+    """
     if (settings.data_dir / _UNFINISHED).exists():
         log.info("the last start was interrupted while it loaded Redis' data: that is discarded")
         StateDb.remove(settings.data_dir)
@@ -77,9 +87,10 @@ def discard_unfinished_load(settings: Settings, disk: ReplicationLog) -> None:
 
 
 def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool = False) -> bool:
-    """Apply rule 3, and return whether the node has to ``load_redis_data``.
+    """Check Redis' data files at a start, and return whether ``load_redis_data`` must load them.
 
-    A dry run records nothing. Otherwise the data directory is locked, and its state not open yet.
+    Files with data that this node lacks cause a warning or an error. A dry run writes nothing. For
+    a real run, the caller must have locked the data directory, and not yet opened the state file.
     Raises RedisDataError, ConfigError or OSError.
     """
     files = settings.redis_files
@@ -88,14 +99,16 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
     saves_apart = not has_dir and files.save_dir != files.dir
     is_shared = saves_apart and (has_cluster or not settings.redis.is_single_node)
     if is_shared and found.dump and is_written_by_this_store(found.dump):
-        found = found._replace(dump=None)  # a node that runs in the same directory has saved it
+        # Ignore this dump: another node that runs in the same directory has saved it.
+        found = found._replace(dump=None)
     if has_cluster:
-        with suppress(OSError):  # a node starts on a full disk too
+        with suppress(OSError):  # a node must be able to start on a full disk
             _check_for_changes(settings, found, is_dry_run=is_dry_run)
             _claim_store(settings, is_new=False, is_dry_run=is_dry_run)
         return False
     may_load = settings.redis.is_single_node and settings.restore_from is None
-    # A cluster may be set up with the redis.conf of a Redis that still runs, and its own --data-dir.
+    # Redis' files do not block the start if the node has a separate --data-dir. A cluster may be
+    # set up with the redis.conf of a Redis that is still running and using them.
     is_elsewhere = has_dir and files.dir != files.data_dir
     if settings.redis.is_given and found.paths and not (may_load or is_elsewhere):
         raise ConfigError(
@@ -112,15 +125,16 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
             (settings.data_dir / _LOADED).touch()
         return True
     if not is_dry_run:
-        (settings.data_dir / _LOADED).unlink(missing_ok=True)  # after a load that has failed
+        (settings.data_dir / _LOADED).unlink(missing_ok=True)  # a failed load may have left it
     _check_for_changes(settings, found, is_dry_run=is_dry_run)
     return False
 
 
 def with_default_save_points(settings: Settings, *, will_load: bool = False) -> Settings:
-    """The settings, with Redis' default for ``save`` if the store began with Redis' data.
+    """Return the settings, with Redis' default ``save`` points if the data came from Redis.
 
-    That Redis has renewed its dump, and a backup job may rely on it.
+    That Redis rewrote its dump regularly by default, and a backup job may rely on it. An explicit
+    ``save`` directive is left as it is.
     """
     files = settings.redis_files
     is_unset = settings.redis.is_given and not (files.has_save_directive or settings.in_memory)
@@ -130,7 +144,11 @@ def with_default_save_points(settings: Settings, *, will_load: bool = False) -> 
 
 
 def _claim_store(settings: Settings, *, is_new: bool, is_dry_run: bool) -> None:
-    """Record the ``dbfilename`` that this store is for, unless it has one."""
+    """Record which ``dbfilename`` this data directory belongs to, unless that is already recorded.
+
+    Several Redis servers may share a directory under different ``dbfilename``s, and each needs a
+    data directory of its own.
+    """
     files, owner = settings.redis_files, settings.data_dir / OWNER_FILE
     if owner.exists():
         return
@@ -161,14 +179,20 @@ def _claim_store(settings: Settings, *, is_new: bool, is_dry_run: bool) -> None:
 
 
 def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: bool) -> None:
-    """Refuse or warn of files whose data this node lacks, and bring the record up to date."""
+    """Look for data files that someone else has written, and update the record of known files.
+
+    Such a file has data that this node lacks. If Redis would have loaded it and this is a single
+    node, raise RedisDataError. Otherwise log a warning.
+    """
     files, record = settings.redis_files, KnownFiles(settings.data_dir)
     paths = [*found.paths]
     if files.save_dir != files.dir and files.saved_dump.is_file():
         paths.append(files.saved_dump)
     identify = record.recognize if is_dry_run else record.identify
     known = {path: identify(path) for path in paths}
-    if not record.exists:  # earlier versions saved without a record
+    # Versions up to 0.9.0 kept no record of the dumps that they saved, so recognize those dumps by
+    # their header.
+    if not record.exists:
         own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]
         known |= {path: known[path]._replace(origin=Origin.SAVED) for path in own}
     for path in known.keys() - {*found.aof}:
@@ -202,7 +226,10 @@ def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: boo
 
 
 def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]) -> None:
-    """Name the files from before the switch that nothing renews. A backup job may still copy them."""
+    """Warn about files that Redis left, and that this node will never update.
+
+    A backup job may still be copying them, and would then back up outdated data.
+    """
     seen = {path for path, each in known.items() if each.origin is Origin.ORIGINAL}
     if not seen.isdisjoint(found.aof):
         log.warning(
@@ -240,7 +267,11 @@ def _warn_of_ignored(
 
 
 def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
-    """How to dismiss these files, and then, as that may discard keys, how to load them after all."""
+    """Return advice for an operator about data files that the node has not loaded.
+
+    It says first how to go on without the files, and only then how to load them, because loading
+    may discard the node's own keys.
+    """
     files = settings.redis_files
     if settings.redis.is_single_node:
         store = shlex.quote(str(files.separate_store))
@@ -265,7 +296,7 @@ def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
 
 
 def _aof_roots(settings: Settings, found: FoundFiles) -> list[Path]:
-    """The files and directories in Redis' directory that hold its log."""
+    """Return the files and subdirectories of Redis' directory that hold its append-only files."""
     top = settings.redis_files.dir
     return [*dict.fromkeys(path if path.parent == top else path.parent for path in found.aof)]
 
@@ -279,17 +310,18 @@ def load_redis_data(
     clock: Clock,
     on_progress: Callable[[str, StepProgress], None],
 ) -> StateHeader:
-    """Make Redis' data the saved state of a directory that belongs to no cluster yet.
+    """Load Redis' data files, and save their keys as the state of a node without a cluster.
 
-    ``on_progress`` is called often with what the node does, and may raise. Raises RedisDataError,
-    StateDbError or OSError.
+    ``on_progress`` is called often with a text and a ``StepProgress``. It may raise to abort the
+    load. Raises RedisDataError, StateDbError or OSError.
     """
     load, store, known = _read_redis_data(settings, clock, on_progress)
     (settings.data_dir / _UNFINISHED).touch()
     sync_directory(settings.data_dir)
     header = load.save(store, state)
     KnownFiles(settings.data_dir).replace(known)
-    del load, store  # the node loads the saved state next, and must not have the keys twice
+    # Free the keys now. The node loads the saved state next, and must not hold the keys twice.
+    del load, store
     gc.collect()
     release_freed_memory_to_os()
     return header
@@ -301,7 +333,8 @@ def _read_redis_data(
     """Read Redis' data into memory, and change no file. Raises RedisDataError or OSError."""
     found, record = find_files(settings.redis_files), KnownFiles(settings.data_dir)
     try:
-        # Before the load: if a Redis still writes to the files, the next start notices that.
+        # Hash the files before loading them. If a Redis is still writing to them, the next start
+        # then notices that they have changed.
         known = {
             path: record.identify(path)._replace(origin=Origin.ORIGINAL) for path in found.paths
         }
@@ -326,7 +359,7 @@ def _read_redis_data(
 
 
 def _check_files_to_load(settings: Settings, found: FoundFiles) -> None:
-    """Raises RedisDataError for what would end a load, as far as that shows without reading keys."""
+    """Raise RedisDataError if a load would fail, as far as that shows without reading the keys."""
     try:
         for path in _choose_current_files(settings, found):
             path.open("rb").close()
@@ -340,7 +373,10 @@ def _check_files_to_load(settings: Settings, found: FoundFiles) -> None:
 
 
 def _choose_current_files(settings: Settings, found: FoundFiles) -> list[Path]:
-    """The files to load, if they are up to date. Raises RedisDataError, ReplayError or OSError."""
+    """Return the files to load, after checking that append-only files are not outdated.
+
+    Raises RedisDataError, ReplayError or OSError.
+    """
     paths = _files_to_load(settings, found)
     if found.dump not in paths and paths:
         _check_aof_is_current(settings, found, paths)
@@ -357,14 +393,20 @@ def _load_error(settings: Settings, found: FoundFiles, error: Exception) -> Redi
 
 
 def finish_load(settings: Settings) -> None:
-    """From now on, no start discards the state. Raises OSError."""
+    """Remove the marker of an unfinished load, so that later starts keep the state.
+
+    Raises OSError.
+    """
     if (unfinished := settings.data_dir / _UNFINISHED).exists():
         unfinished.unlink()
         sync_directory(settings.data_dir)
 
 
 def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> None:
-    """Raises RedisDataError if a node has served these keys since. It would not have renewed the log."""
+    """Raise RedisDataError if a node has already taken over from these append-only files.
+
+    Nodes write no AOF, so the files lack all writes that the node has accepted since.
+    """
     aof = _names(_aof_roots(settings, found))
     for store in settings.redis_files.stores_of_other_names():
         record = KnownFiles(store)
@@ -384,7 +426,10 @@ def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence
 
 
 def _files_to_load(settings: Settings, found: FoundFiles) -> list[Path]:
-    """The append-only files in order, or else the dump. Raises ReplayError or OSError."""
+    """Return the files that Redis would load: the append-only files in order, or else the dump.
+
+    Raises ReplayError or OSError.
+    """
     if settings.redis_files.appendonly and found.aof:
         try:
             paths = found.aof_in_order()
@@ -410,7 +455,7 @@ def _files_to_load(settings: Settings, found: FoundFiles) -> list[Path]:
 
 
 class _Load:
-    """Reads the files, saves the result, and reports how far it is."""
+    """One load of Redis' data: reads the files, saves the keys, and reports the progress."""
 
     def __init__(
         self,
@@ -425,12 +470,12 @@ class _Load:
         self._on_progress = on_progress
         self._began_s = self._logged_s = clock.now_s()
         self._total_bytes = sum(path.stat().st_size for path in paths)
-        self._done_bytes = 0  # of the files before the current one
+        self._done_bytes = 0  # the total size of the files that are completely read
         self._is_dump = False
         self._replay = Replay(time.time_ns(), settings.databases, self._on_read)
 
     def read(self, dump: Path | None) -> KeyValueStore:
-        """Raises ReplayError or OSError."""
+        """Read all files into a new store, and return it. Raises ReplayError or OSError."""
         extend_start_timeout("loading Redis' data")
         for path in self._paths:
             log.info("loading Redis' data path=%s bytes=%d", path, path.stat().st_size)
@@ -446,16 +491,20 @@ class _Load:
         return store
 
     def save(self, store: KeyValueStore, state: StateDb) -> StateHeader:
-        """Raises StateDbError or OSError."""
+        """Save ``store`` to the state file; return its header. Raises StateDbError or OSError."""
         rows_count, flush = store.dirty_count, store.begin_flush()
         header = StateHeader.of(flush, applied_term=1, membership=b"", membership_index=0)
-        # A save that also upgrades the new file's format would compact it in slow, small steps.
+        # First save just the header, which upgrades the new state file to the current format. If
+        # the same save also wrote the rows, it would compact them in place, in slow, small steps.
         state.save(header, ())
         slices = self._reported(flush.slices(nullcontext()), rows_count)
         try:
             state.save(header, slices, flush.chunks, self._on_compaction_step)
         finally:
-            self._on_compaction_step()  # within sqlite, an exception only ends the statement
+            # The progress callback may have raised to abort the load. But inside sqlite, that only
+            # interrupts the statement, and the exception is lost. So call it again to raise it
+            # here.
+            self._on_compaction_step()
         took_s = self._clock.now_s() - self._began_s
         log.info("loaded Redis' data keys=%d took=%.1f", header.keys, took_s)
         return header
@@ -472,7 +521,9 @@ class _Load:
 
     def _on_read(self, offset: int) -> None:
         share = (self._done_bytes + offset) / max(self._total_bytes, 1)
-        if self._is_dump and len(self._replay.store):  # a log may delete keys again
+        # Check the memory limit early only for a dump. An append-only file may delete keys later,
+        # and so fit in the end.
+        if self._is_dump and len(self._replay.store):
             self._check_memory(share)
         self._report("reading", share)
 
@@ -486,7 +537,11 @@ class _Load:
             extend_start_timeout(f"loading Redis' data ({progress})")
 
     def _check_memory(self, share: float) -> None:
-        """Raises ReplayError if the node would evict keys or refuse writes as soon as it serves."""
+        """Raise ReplayError if the keys loaded so far do not fit into maxmemory.
+
+        The node would otherwise evict keys or refuse writes as soon as it serves. ``share`` is how
+        much of the files has been read, and is used to suggest a limit.
+        """
         limit_bytes, used_bytes = self._settings.memory_bytes_max, self._replay.store.memory_bytes
         if not limit_bytes or used_bytes <= data_bytes_max(limit_bytes):
             return

@@ -1,10 +1,13 @@
-"""Builds a store in memory from Redis' dump or append-only files, as Redis loads them.
+"""Builds a store in memory from Redis' dump or append-only files (AOF), as Redis loads them.
 
-Rule 1: no key and no field expires before the last file is read. Redis logs each deletion of an
-expired key, so a later command may still find the key, and PERSIST it.
-Rule 2: whatever can't be stored ends the load. Nothing is skipped, and nothing is evicted.
+Rule 1: while an AOF is replayed, no key or hash field expires. A key whose expiry has passed by now
+may have been alive for a later command in the file, such as PERSIST. Wherever a key really expired,
+Redis has logged its deletion. Expired keys are removed after the last file.
+Rule 2: a key or command that this store can't handle makes the load fail. No key is skipped for
+that reason, and none is evicted.
 
-``kvstore/in_place_of_redis/redis_data.py`` chooses the files, and founds a cluster from the result.
+``kvstore/in_place_of_redis/redis_data.py`` chooses the files, and saves the result as the state of
+a new cluster.
 """
 
 from __future__ import annotations
@@ -52,14 +55,15 @@ from kvstore.version import REDIS_VERSION
 
 log = logging.getLogger(__name__)
 
-_STEP_BYTES: Final = 64 * 1024  # between two reports of progress
+_STEP_BYTES: Final = 64 * 1024  # progress is reported each time that this much has been read
 _START_REDIS: Final = "Start Redis on this directory again"
 _DELETE_KEY: Final = f"{_START_REDIS}, delete that key, send SAVE (and BGREWRITEAOF), and stop it"
 _REWRITE: Final = (
     f"{_START_REDIS}, delete any key that needs this command, send BGREWRITEAOF, and stop it once "
     "that has finished"
 )
-# These keep the ids by which XADD IDMP finds duplicates. A dump loses them too.
+# Redis logs these commands to keep the ids by which XADD IDMP detects duplicates. They are skipped
+# with a warning. Those ids are also dropped when a dump is loaded.
 _PRODUCER_COMMANDS: Final = (b"XCFGSET", b"XIDMPRECORD")
 _XADD_OPTION_ARGS: Final = {
     **dict.fromkeys((b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED"), 0),
@@ -73,22 +77,22 @@ class ReplayError(Exception):
 
 
 class Replay:
-    """A store that files are loaded into, one after the other."""
+    """Loads Redis' data files, one after the other, into a new store."""
 
     def __init__(self, now_ns: int, databases: int, on_progress: Callable[[int], None]) -> None:
-        """``on_progress`` is called often with the offset in the current file. It may raise."""
+        """``on_progress`` is called often with the offset in the current file, and may raise."""
         self.store = KeyValueStore()
         for payload in empty_state_payloads(now_ns, databases):
             self._apply(payload)
         self._now_ms = now_ns // 1_000_000
         self._on_progress = on_progress
         self._reported_at = 0
-        self._keys = self.store.keys  # the database that the log has selected
-        self._libraries: dict[bytes, bytes] = {}  # their code, by name
+        self._keys = self.store.keys  # the database of the AOF's last SELECT
+        self._libraries: dict[bytes, bytes] = {}  # each function library's source code, by name
         self._warned: set[str] = set()
 
     def load_dump(self, path: Path) -> None:
-        """Raises ReplayError or OSError."""
+        """Load the keys of an RDB file. Raises ReplayError or OSError."""
         with self._opened(path) as data:
             if not isinstance(data, mmap) or not has_rdb_magic(data[:HEADER_BYTES]):
                 raise RdbError("it is no dump of Redis" if data else "it is empty")
@@ -96,7 +100,11 @@ class Replay:
             self._load_snapshot(data, expired_ms=self._now_ms)
 
     def load_aof(self, path: Path, *, may_be_cut_off: bool) -> None:
-        """Raises ReplayError or OSError."""
+        """Replay an append-only file, which may begin with an RDB snapshot.
+
+        With ``may_be_cut_off``, an incomplete last command causes only a warning. Raises
+        ReplayError or OSError.
+        """
         with self._opened(path) as data:
             start = 0
             if isinstance(data, mmap) and has_rdb_magic(data[:HEADER_BYTES]):
@@ -115,7 +123,10 @@ class Replay:
             log.warning("%s: %s. That part is left out, as Redis would", path, cut)
 
     def finish(self) -> KeyValueStore:
-        """Delete what has expired, and add the functions. Raises ReplayError or OSError."""
+        """Delete the expired keys, add the function libraries, and return the store.
+
+        Raises ReplayError or OSError.
+        """
         self._set_time(self._now_ms, unix_ms=self._now_ms)
         for keys in self.store.databases:
             keys.purge_unix_expiries()
@@ -136,11 +147,14 @@ class Replay:
 
     @contextmanager
     def _opened(self, path: Path) -> Iterator[mmap | bytes]:
-        """The content of a file. Errors in the block get its name, and their cure."""
+        """Map a file into memory for the ``with`` block.
+
+        A parsing error in the block becomes a ReplayError that names the file and says what to do.
+        """
         self._reported_at = 0
         try:
             with path.open("rb") as file:
-                if not path.stat().st_size:  # which can't be mapped
+                if not path.stat().st_size:  # an empty file can't be memory-mapped
                     yield b""
                     return
                 with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
@@ -165,7 +179,7 @@ class Replay:
             log.warning("%s", text)
 
     def _set_time(self, now_ms: int, *, unix_ms: int) -> None:
-        """Set the clocks for the next write, and give it a revision."""
+        """Set the store's clock, the Unix time and the revision for the next write."""
         context = self.store.context
         context.now_ms, context.clock_offset_ms = now_ms, unix_ms - now_ms
         context.next_revision = context.revision + 1
@@ -181,7 +195,10 @@ class Replay:
     # ---- Snapshots ----
 
     def _load_snapshot(self, data: mmap, expired_ms: int) -> int:
-        """Load the keys that expire after ``expired_ms``, and return where the snapshot ends."""
+        """Load an RDB snapshot, and return the offset at which it ends.
+
+        Keys that expire at or before the Unix time ``expired_ms`` are skipped.
+        """
         parser = RdbParser(data)
         for record in parser.records():
             if not 0 < record.expires_ms <= expired_ms:
@@ -198,7 +215,7 @@ class Replay:
                 self._add_library(content.code)
             elif not isinstance(content, str):
                 self._put(self._database(record.database), record.key, content, record.expires_ms)
-            elif content != EMPTY:  # Redis skips such keys too
+            elif content != EMPTY:  # an empty collection is skipped, as Redis does
                 raise BadRequestError(content)
         except KVError as error:
             name = f"the key {printable(record.key)!r} in database {record.database}"
@@ -208,7 +225,7 @@ class Replay:
     def _put(self, keys: Keyspace, key: bytes, content: RdbValue, expires_ms: int) -> None:
         if len(key) > KEY_BYTES_MAX:
             raise TooLargeError(f"a key may have {KEY_BYTES_MAX} bytes at most")
-        self._set_time(0, unix_ms=0)  # rule 1
+        self._set_time(0, unix_ms=0)  # at time 0, no key or field expires during the load
         expiry = keys.resolve_expiry(Expiry(expires_ms, is_absolute=True)) if expires_ms else None
         keys.put(key, import_value(keys, content), expiry)
 
@@ -227,7 +244,9 @@ class Replay:
                 self._warn_once(NO_PRODUCER_IDS)
             elif name in (b"XADD", b"XTRIM"):
                 self._add_or_trim_entries(name, argv)
-            elif name != b"SCRIPT":  # Redis 6 logs SCRIPT LOAD, but a restart may empty that cache
+            # Skip SCRIPT. Redis 6 logs SCRIPT LOAD, but clients must expect a restart to empty the
+            # script cache anyway.
+            elif name != b"SCRIPT":
                 self._execute(name, argv)
         except (KVError, RdbError) as error:
             command = " ".join(repr(printable(arg)) for arg in argv[: 1 if name == b"EVAL" else 2])
@@ -241,21 +260,26 @@ class Replay:
         if (function := find_handler(argv)) is None:
             raise BadRequestError("it is no command on keys")
         if name.startswith(b"X"):
-            # Consumer groups need the true time. Rule 1 holds if it is before the stream's expiry.
+            # Stream commands need the real time, because consumer groups record delivery times. But
+            # no key may expire during the load, so stay just before the stream's expiry if that has
+            # passed.
             self._set_time(0, unix_ms=0)
             expiries_ms = map(self._keys.expiry_ms, keys_of(lookup(argv), argv))
             now_ms = min([self._now_ms, *(ms - 1 for ms in expiries_ms if ms)])
             self._set_time(now_ms, unix_ms=now_ms)
         else:
-            # Rule 1: Redis logs expiries in Unix time, which stands still. A TTL counts from now.
+            # Redis logs expiries in Unix time, so keep the Unix time at 0, at which no key expires
+            # during the load. A relative TTL counts from the store's own clock, which is set to
+            # now.
             self._set_time(self._now_ms, unix_ms=0)
         function(self._keys, argv)
 
     def _add_or_trim_entries(self, name: bytes, argv: Argv) -> None:
-        """XADD or XTRIM, without the options that only matter to the first execution.
+        """Replay XADD or XTRIM, without the options that mattered only when Redis first ran it.
 
-        Redis logs a duplicate of IDMP too, but leaves its id as ``*``. It logs an approximate trim as
-        the exact one that it came to, and leaves its LIMIT in.
+        LIMIT is dropped: Redis logs an approximate trim as the exact trim that resulted, but leaves
+        the LIMIT in. IDMP is dropped too. Redis also logs an XADD that IDMP rejected as a
+        duplicate. Its id is still ``*``, and it is skipped.
         """
         at, options, has_producer = 2, list[bytes](), False
         while at < len(argv) and (option := argv[at].upper()) in _XADD_OPTION_ARGS:
@@ -271,7 +295,7 @@ class Replay:
             self._execute(name, [*argv[:2], *options, *argv[at:]])
 
     def _restore(self, argv: Argv) -> None:
-        """RESTORE, without the limit on a dump's size that protects a running cluster."""
+        """Replay RESTORE, without the payload size limit that protects a running cluster."""
         expiry = parse_restore(argv).expiry
         content = read_value(RdbReader(without_trailer(argv[3]), sys.maxsize))
         self._put(
@@ -279,7 +303,10 @@ class Replay:
         )
 
     def _change_libraries(self, action: bytes, args: Argv) -> None:
-        """Only commands that have succeeded are in the log, so no name collides."""
+        """Replay a FUNCTION subcommand on the collected libraries.
+
+        Name collisions need no check, because Redis logs only commands that have succeeded.
+        """
         options = [arg.upper() for arg in args[1:]]
         if action == b"FLUSH" or (action == b"RESTORE" and b"FLUSH" in options):
             self._libraries.clear()

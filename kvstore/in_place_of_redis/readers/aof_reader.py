@@ -1,6 +1,7 @@
 """Reads Redis' append-only files (AOF): their manifest, and their commands.
 
-Up to Redis 6 the log is one file. From Redis 7 on, a manifest names a base and its increments:
+Up to Redis 6, the AOF is one file. From Redis 7 on, a manifest names a base file and the
+incremental files that follow it:
 
     file appendonly.aof.2.base.rdb seq 2 type b
     file appendonly.aof.2.incr.aof seq 2 type i
@@ -23,11 +24,14 @@ _LENGTH_LINE_BYTES_MAX: Final = 32
 
 
 class AofError(ValueError):
-    """The file is not what Redis writes. The message continues "..., but"."""
+    """An append-only file or its manifest is damaged. The message is a clause: "it is ..."."""
 
 
 def manifest_files(manifest: bytes) -> list[str]:
-    """The names of the files to load, in order. History files are left out. Raises AofError."""
+    """Return the names of the files that a manifest says to load, in order. Raises AofError.
+
+    Files of the type "history", which Redis has replaced and is about to delete, are left out.
+    """
     names: dict[bytes, list[str]] = {b"b": [], b"i": [], b"h": []}
     for number, line in enumerate(manifest.splitlines(), start=1):
         if line.startswith(b"#"):
@@ -47,16 +51,19 @@ def manifest_files(manifest: bytes) -> list[str]:
 
 
 class CommandReader:
-    """Iterates over the commands of a file. It yields those of a MULTI once it has read the EXEC."""
+    """Iterates over the commands of an append-only file.
+
+    The commands of a transaction are yielded only once its EXEC has been read.
+    """
 
     def __init__(self, data: mmap | bytes, start: int) -> None:
         self._data = data
-        # Where the last complete command or transaction ends. If that is not the end of the file
-        # afterwards, Redis was killed while it wrote the rest.
+        # The offset after the last complete command or transaction. If the iteration ends before
+        # the end of the file, Redis was killed while it wrote the rest.
         self.end = start
 
     def __iter__(self) -> Iterator[list[bytes]]:
-        """Raises AofError."""
+        """Yield each command's arguments. Raises AofError if the file is damaged."""
         data, at = self._data, self.end
         queued: list[list[bytes]] | None = None
         while at < len(data):
@@ -81,7 +88,11 @@ class CommandReader:
                 queued.append(argv)
 
     def _read_command(self, at: int) -> tuple[list[bytes], int]:
-        """A command, empty for an annotation, and where it ends. Raises EOFError or ValueError."""
+        """Read the command at offset ``at``, and return its arguments and the offset after it.
+
+        An annotation line gives no arguments. Raises EOFError if the file ends in the middle of the
+        command, or ValueError if it is damaged.
+        """
         data = self._data
         if data[at : at + 1] == b"#":
             return [], data.find(b"\n", at) + 1 or len(data)

@@ -1,4 +1,4 @@
-"""Finds the data files of a Redis in its directory, by its directives."""
+"""Finds a Redis' data files, by the directives of its configuration such as ``dir``."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ class FoundFiles(NamedTuple):
     """The data files that exist, whether or not Redis would load them."""
 
     dump: Path | None
-    single_aof: Path | None  # of Redis 6 or older
+    single_aof: Path | None  # the one append-only file of Redis 6 or older
     manifest: Path | None
-    aof_parts: tuple[Path, ...]  # beside the manifest; their directory, if that can't be listed
+    # The append-only files in the manifest's directory. If that directory can't be listed, this
+    # holds the directory itself.
+    aof_parts: tuple[Path, ...]
 
     @property
     def aof(self) -> list[Path]:
@@ -34,14 +36,15 @@ class FoundFiles(NamedTuple):
         paths = [
             self.manifest.with_name(name) for name in manifest_files(self.manifest.read_bytes())
         ]
-        # Redis 7 adopts an older file by writing the manifest first, and then moving the file.
+        # Redis 7 upgrades the single AOF of Redis 6 by first writing the manifest, and then moving
+        # the file next to it. If it was interrupted in between, the file is still in its old place.
         if self.single_aof and [path.name for path in paths] == [self.single_aof.name]:
             return paths if paths[0].exists() else [self.single_aof]
         return paths
 
 
 def find_files(files: RedisDataFiles) -> FoundFiles:
-    """Look for the files that the directives name."""
+    """Return the dump and the append-only files that exist where Redis would look for them."""
     directory = files.dir / files.appenddirname
     manifest = directory / f"{files.appendfilename}.manifest"
     try:

@@ -37,7 +37,8 @@ AOF_IMPORT_ADVICE: Final = (
     "import from the running Redis. If none runs, start one with a copy of that folder "
     "(redis-server --appendonly yes --dir FOLDER)"
 )
-EMPTY: Final = "it is empty, as old versions of Redis left some"  # why a key is not stored
+# The reason that a ``Record`` gives for an empty collection, which can't be stored.
+EMPTY: Final = "it is empty, as old versions of Redis left some"
 _CHUNK_BYTES: Final = 1 << 20
 _EOF_MARK_BYTES: Final = 40
 _MARKED_END: Final = re.compile(rb"\xff.{8}[0-9a-f]{40}", re.DOTALL)
@@ -55,15 +56,18 @@ class Record(NamedTuple):
     end: int
     database: int
     key: bytes
-    content: RdbValue | LibraryCode | str  # text: why it can't be stored
+    content: RdbValue | LibraryCode | str  # a ``str`` says why the key can't be stored
     expires_ms: int = 0  # Unix time; 0: never
-    dropped: frozenset[str] = frozenset()  # warnings about data that was dropped
+    dropped: frozenset[str] = frozenset()  # warnings about parts of the value that were left out
 
 
 def verify_checksum(
     data: mmap, size_bytes: int | None = None, on_chunk: Callable[[], None] = lambda: None
 ) -> None:
-    """Raises RdbError if the checksum of the file, or of a snapshot at its beginning, is wrong."""
+    """Raise RdbError if the checksum at the end of an RDB file is wrong.
+
+    For an RDB snapshot at the beginning of an append-only file, pass its size as ``size_bytes``.
+    """
     size_bytes = size_bytes or _dump_size_bytes(data)
     end = size_bytes - rdb.CHECKSUM_BYTES
     checksum = 0
@@ -71,33 +75,45 @@ def verify_checksum(
         checksum = crc64(data[start : min(start + _CHUNK_BYTES, end)], checksum)
         on_chunk()
     written = int.from_bytes(data[max(end, 0) : size_bytes], "little")
-    # Redis writes 0 if it is not to compute one, and before 2.6 it wrote none.
+    # Redis writes 0 if checksums are turned off. Before Redis 2.6 (format 5), files had no
+    # checksum.
     is_wrong = written not in (0, checksum) or size_bytes > len(data)
     if is_wrong and data[: rdb.HEADER_BYTES] >= b"REDIS0005":
         raise RdbError("it is damaged or cut off: its checksum is wrong")
 
 
 def check_dump_is_complete(path: Path) -> None:
-    """Check only the first and the last bytes of a dump. Raises RdbError or OSError."""
+    """Check quickly that a dump is not cut off, by reading only its first and last bytes.
+
+    Raises RdbError or OSError.
+    """
     with path.open("rb") as file:
         header = file.read(rdb.HEADER_BYTES)
         if not rdb.has_rdb_magic(header):
             raise RdbError("it is no dump of Redis" if header else "it is empty")
         with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
             end = _dump_size_bytes(data) - rdb.CHECKSUM_BYTES - 1
-            # Before 2.6, Redis wrote no checksum after the last byte.
+            # Check for the end marker before the checksum. Files from before Redis 2.6 have no
+            # checksum, and are not checked.
             if header >= b"REDIS0005" and data[max(end, 0)] != rdb.END:
                 raise RdbError("it is damaged or cut off: its end is missing")
 
 
 def _dump_size_bytes(data: mmap) -> int:
-    """The size of a dump without the EOF mark of a diskless sync, which ``redis-cli --rdb -`` leaves."""
+    """Return the size of a dump, without any 40-byte end mark of a diskless sync.
+
+    ``redis-cli --rdb -`` leaves that mark at the end of its output.
+    """
     has_mark = _MARKED_END.fullmatch(data[-(1 + rdb.CHECKSUM_BYTES + _EOF_MARK_BYTES) :])
     return len(data) - _EOF_MARK_BYTES if has_mark else len(data)
 
 
 def is_written_by_this_store(path: Path) -> bool:
-    """Whether SAVE wrote this dump. Redis, Valkey and their kin begin theirs with their version."""
+    """Whether a node of this store wrote the dump at ``path``, rather than a Redis.
+
+    Redis, Valkey and similar servers begin a dump with a field that has their version. This store
+    does not.
+    """
     with suppress(OSError), path.open("rb") as file:
         header, first = file.read(rdb.HEADER_BYTES), file.read(2 + len(rdb.FIELD_EXPIRY))
         has_version = first[:1] == bytes((rdb.AUX,)) and first[2:] != rdb.FIELD_EXPIRY
@@ -106,7 +122,10 @@ def is_written_by_this_store(path: Path) -> bool:
 
 
 def is_aborted_copy(path: Path) -> bool:
-    """Whether a file is empty, or the mere beginning of a node's dump, as ``redis-cli --rdb`` may leave."""
+    """Whether a file is empty, or is a truncated dump of this store.
+
+    An aborted ``redis-cli --rdb`` leaves such a file.
+    """
     trailer = bytes((rdb.END,)) + bytes(8)
     with suppress(OSError), path.open("rb") as file:
         size_bytes = file.seek(0, os.SEEK_END)
@@ -116,7 +135,7 @@ def is_aborted_copy(path: Path) -> bool:
 
 
 def has_keys(path: Path) -> bool:
-    """Whether a dump has a key or a library. One that can't be read may have."""
+    """Whether a dump has any key or function library. True also if the dump can't be read."""
     with (
         suppress(OSError, ValueError),
         path.open("rb") as file,
@@ -139,37 +158,44 @@ def creation_time_s(data: mmap) -> int:
 
 
 def read_records(data: mmap, start: int, database: int) -> Iterator[Record]:
-    """Yield the keys after offset ``start``: 0, or the end of a record. Raises RdbError."""
+    """Yield the keys and function libraries of an RDB file. Raises RdbError.
+
+    ``start`` is 0 to read from the beginning. To resume, it is the ``end`` of a record, and
+    ``database`` is that record's database.
+    """
     return RdbParser(data).records(start, database)
 
 
 class RdbParser:
-    """The parser's state within one RDB file."""
+    """Parses one RDB file, key by key."""
 
     def __init__(self, data: mmap) -> None:
         self._reader = RdbReader(data, sys.maxsize)
         self._reader.at = rdb.HEADER_BYTES
         self._is_valkey = data[: len(rdb.MAGIC)] == rdb.VALKEY_MAGIC
-        # Higher type numbers belong to other servers, such as Dragonfly.
+        # Set the highest value type that may be read. Other servers, such as Dragonfly, use higher
+        # numbers for types of their own, which must not be mistaken for those of a newer Redis.
         is_new = data[: rdb.HEADER_BYTES] >= b"REDIS0015"
         self._last_type = 22 if self._is_valkey else 255 if is_new else 28
-        # The slot ranges (first, last) that the server was importing.
+        # The hash slot ranges (first, last) that a Valkey server was importing from another shard
+        # when it wrote the file.
         self._importing_slots: list[tuple[int, int]] = []
-        self._field_expiry = b""  # of the next key
+        self._field_expiry = b""  # the expiries of the next key's hash fields, if it has any
 
     @property
     def offset(self) -> int:
-        """How far the file is read. After the last record, the checksum is there."""
+        """How many bytes have been read. After the last record, this is the checksum's offset."""
         return self._reader.at
 
     def records(self, start: int = 0, database: int = 0) -> Iterator[Record]:
-        """See ``read_records``."""
+        """Yield the file's keys and function libraries, as ``read_records`` describes."""
         reader, number, expires_ms, key = self._reader, 0, 0, b""
         try:
             while (code := reader.read_uint(1)) != rdb.END:
                 if code < rdb.FIRST_OPCODE and reader.at <= start:
-                    # The header before the first key applies to all keys, and has been read. Resume
-                    # at ``start``.
+                    # This is the first key, and the caller wants to resume at ``start``. The part
+                    # before it had to be read, because it applies to all keys. Jump to ``start``
+                    # now.
                     reader.at, number, expires_ms = start, database, 0
                     self._field_expiry = b""
                 elif code < rdb.FIRST_OPCODE:
@@ -203,7 +229,7 @@ class RdbParser:
             raise RdbError(f"it is damaged before byte {reader.at:,}: {error}") from error
 
     def _read_content(self, kind: int, key: bytes) -> RdbValue | str:
-        """The value of a key, or why it can't be stored. Raises RdbError."""
+        """Read a key's value, or return the reason why it can't be stored. Raises RdbError."""
         try:
             if kind > self._last_type:
                 raise UnknownTypeError(kind)
@@ -222,7 +248,7 @@ class RdbParser:
         return any(first <= crc16_slot(key) <= last for first, last in self._importing_slots)
 
     def _skip_opcode(self, code: int) -> None:
-        """Skip an opcode's payload, but record what later keys need."""
+        """Skip the payload of an opcode that is not a key, but remember what later keys need."""
         reader = self._reader
         if code == rdb.FREQUENCY:
             reader.take(1)
@@ -250,4 +276,5 @@ class RdbParser:
             raise UnknownTypeError(code)
 
 
-_LENGTHS: Final = {rdb.SLOT: 3, rdb.IDLE: 1, rdb.RESIZE_DB: 2}  # how many lengths follow the opcode
+# Opcodes whose payload consists only of length fields, with the number of those fields.
+_LENGTHS: Final = {rdb.SLOT: 3, rdb.IDLE: 1, rdb.RESIZE_DB: 2}
