@@ -50,7 +50,6 @@ def rewrite_error(
 
 def is_swap(spec: CommandSpec, argv: Argv) -> bool:
     """Whether the command is SWAPDB, either by itself or wrapped in a SESSION command."""
-    is_candidate = spec.name in ("SWAPDB", "SESSION")
     return spec.name in SWAP_COMMANDS and registry.unwrap_session(argv)[0].upper() == b"SWAPDB"
 
 
