@@ -22,23 +22,23 @@ CI_MARKERS: Final = "acceptance or not (slow or proof or cluster) or not exhaust
 
 IN_CI: Final = {
     "Most guarantees at once, in the two simulations and in one chaos run": """
-        cluster/chaos/test_chaos.py::test_cluster_when_faults_are_injected_then_clients_see_one_store[kill]
-        project/mutants/test_table.py::test_simulation_of_a_mutants_seed_breaks_no_invariant
+        cluster/chaos/test_chaos.py::test_cluster_stays_linearizable_under_injected_faults[kill]
+        project/mutants/test_table.py::test_unmutated_simulation_passes_on_the_seeds_that_catch_mutants
         simulated/consensus
         simulated/whole_system
     """,
     "G1: no acknowledged write is lost": """
         cluster/crash_points/test_crash_points.py
         cluster/crash_points/test_power_loss.py
-        kvstore/persistence/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused
+        kvstore/persistence/test_state_db_damage.py::test_backup_with_a_flipped_bit_or_a_truncated_end_fails_verification
         raft/driver
         raft/storage
     """,
     "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
         cluster/test_replica_reads.py
         kvstore/scripts
-        kvstore/scripts/test_scheduler.py::test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts
-        kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again
+        kvstore/scripts/test_scheduler.py::test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes
+        kvstore/scripts/test_scheduler.py::test_script_reruns_after_a_conflicting_concurrent_write
         cluster/limits
     """,
     "G3: there is no split brain": """
@@ -131,7 +131,7 @@ IN_CI: Final = {
         compatibility/redis_replies
         compatibility/redis_files
         kvstore/data
-        kvstore/data/engine/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does
+        kvstore/data/engine/test_blocks.py::test_block_map_behaves_like_a_python_dict
         compatibility/libraries
     """,
     "The package installs, and the README runs as printed": """
@@ -144,8 +144,8 @@ BEFORE_A_RELEASE: Final = {
     "The guides, the manual's commands, and the examples of older releases": """
         project/guides/test_guides.py
         compatibility/releases/test_examples.py
-        compatibility/releases/test_todays_examples.py::test_commands_of_a_page_succeed_from_top_to_bottom
-        compatibility/releases/test_todays_examples.py::test_commands_of_a_released_page_that_has_changed_still_succeed
+        compatibility/releases/test_todays_examples.py::test_shell_commands_of_each_manual_page_succeed_in_order
+        compatibility/releases/test_todays_examples.py::test_shell_commands_of_released_manual_pages_still_succeed
     """,
     "Other platforms and packages, and third-party programs": """
         kvstore/cli/test_kubernetes_hooks.py
@@ -164,9 +164,9 @@ BEFORE_A_RELEASE: Final = {
         project/test_raft_alone.py
     """,
     "Whether the tests notice a store that is broken on purpose": """
-        cluster/chaos/test_chaos.py::test_store_that_loses_writes_does_not_pass
-        cluster/limits/test_matrix.py::test_recorded_verdicts_are_those_of_a_live_redis
-        cluster/limits/test_matrix.py::test_row_without_a_limit_does_its_work
+        cluster/chaos/test_chaos.py::test_chaos_run_fails_a_store_that_loses_writes
+        cluster/limits/test_matrix.py::test_recorded_redis_behavior_under_limits_matches_a_live_redis
+        cluster/limits/test_matrix.py::test_each_limits_matrix_request_succeeds_when_no_limit_applies
         project/mutants/test_mutants.py
         simulated/consensus/test_simulation.py::test_simulation_reaches_every_branch_of_the_default_replication_policy
         simulated/whole_system/test_mutants.py
@@ -177,14 +177,14 @@ BEFORE_A_RELEASE: Final = {
         cluster/chaos/test_top.py
         cluster/chaos/test_upgrades.py
         cluster/crash_points/test_disk_faults.py
-        cluster/crash_points/test_full_disk.py::test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers
+        cluster/crash_points/test_full_disk.py::test_secondary_with_a_full_disk_catches_up_on_a_deletion_followed_by_new_writes
         cluster/test_large_values.py
         cluster/test_local_learner.py
         cluster/test_request_groups.py
         cluster/test_snapshots.py
-        cluster/test_tracking.py::test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
-        kvstore/proxy/test_assumptions.py::test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one
-        kvstore/proxy/test_assumptions.py::test_script_outlasts_a_neighbor_that_never_repeats_one
+        cluster/test_tracking.py::test_client_side_caches_keep_no_stale_value_across_a_failover
+        kvstore/proxy/test_assumptions.py::test_proxy_closes_a_client_that_needs_an_evicted_script_after_a_reconnect
+        kvstore/proxy/test_assumptions.py::test_proxy_keeps_a_clients_script_while_another_client_floods_the_script_cache
         kvstore/execution/test_resume_model.py
     """,
     "Further operations on real nodes": """
@@ -193,11 +193,11 @@ BEFORE_A_RELEASE: Final = {
         cluster/test_witness.py
         kvstore/system/test_host_checks.py
         kvstore/persistence/test_small_disks.py
-        kvstore/proxy/test_access.py::test_node_of_0_8_0_serves_exactly_once
+        kvstore/proxy/test_access.py::test_proxy_writes_exactly_once_to_a_node_of_version_0_8_0
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py
-        kvstore/connections/test_server.py::test_address_when_all_have_moved_then_they_find_each_other_by_join
-        kvstore/connections/test_server.py::test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong
+        kvstore/connections/test_server.py::test_cluster_reforms_through_join_addresses_after_all_ports_change
+        kvstore/connections/test_server.py::test_every_command_syntax_shown_by_help_is_accepted_in_both_protocols
         kvstore/testing/test_cluster.py
         kvstore/manager/test_backup.py
         kvstore/manager/test_export_import.py
@@ -210,17 +210,17 @@ BEFORE_A_RELEASE: Final = {
         kvstore/manager/test_single_node.py
     """,
     "Further comparisons with Redis": """
-        compatibility/redis_replies/test_differential.py::test_answers_are_those_of_redis
+        compatibility/redis_replies/test_differential.py::test_replies_to_random_requests_match_a_live_redis
         compatibility/redis_replies/test_effects.py
         compatibility/redis_replies/test_pipelines.py
         compatibility/redis_replies/test_proxy.py
     """,
     "Large data, memory, and long sweeps": """
-        kvstore/client/test_processes.py::test_interrupt_at_any_bytecode_of_a_write_then_comes_through_and_nothing_leaks
+        kvstore/client/test_processes.py::test_interrupt_at_any_point_of_a_client_write_leaks_nothing
         kvstore/data/engine/test_block_strings.py
         kvstore/data/engine/test_blocks.py
         kvstore/data/engine/test_bulk_load.py
-        kvstore/bootstrap/test_bootstrap_matrix.py::test_bootstrap_in_any_order_of_events_then_one_bootstraps_and_all_others_join
+        kvstore/bootstrap/test_bootstrap_matrix.py::test_exactly_one_node_bootstraps_in_any_order_of_events
         kvstore/proxy/test_feedback_loop.py
         kvstore/proxy/test_memory.py
         kvstore/redis_client/test_interruptions.py
@@ -228,9 +228,9 @@ BEFORE_A_RELEASE: Final = {
         kvstore/memory/test_eviction_hit_rates.py
         kvstore/state/test_memory_budget.py
         kvstore/persistence/test_save_memory.py
-        kvstore/state/test_sessions.py::test_memory_when_ten_thousand_sessions_are_open_is_well_estimated
+        kvstore/state/test_sessions.py::test_memory_estimate_for_10000_sessions_is_within_20_percent_of_rss
         kvstore/persistence/test_state_db_damage.py
-        kvstore/state/test_store.py::test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated
+        kvstore/state/test_store.py::test_memory_of_a_million_keys_is_bounded_and_estimated_within_15_percent
         kvstore/persistence/test_temporary_files.py
         cluster/request_paths/test_reference_cycles.py
         simulated/consensus/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant

@@ -22,7 +22,7 @@ def test_client_at_any_node_reads_and_writes(trio: Cluster) -> None:
             assert [other.ask("GET", "n") for other in clients] == [b"%d" % count] * 3
 
 
-def test_transaction_at_a_secondary_when_a_watched_key_changes_then_nothing_is_done(
+def test_exec_at_a_secondary_aborts_if_a_watched_key_changed(
     trio: Cluster,
 ) -> None:
     first, second = trio.secondaries()
@@ -37,14 +37,14 @@ def test_transaction_at_a_secondary_when_a_watched_key_changes_then_nothing_is_d
             assert one.ask("EXEC") == reply
 
 
-def test_key_at_a_secondary_when_it_expires_then_after_its_time(trio: Cluster) -> None:
+def test_key_set_at_a_secondary_expires_after_its_ttl(trio: Cluster) -> None:
     """The primary says what time it is, however long nobody has written."""
     with trio.resp(trio.secondaries()[0]) as client:
         client.ask("SET", "k", "v", "PX", "100000")
         assert 90_000 < int(str(client.ask("PTTL", "k"))) <= 100_000
 
 
-def test_pause_at_one_node_holds_the_writes_of_all(trio: Cluster) -> None:
+def test_client_pause_at_one_node_blocks_writes_at_other_nodes(trio: Cluster) -> None:
     here, there, _ = trio.node_ids
     with trio.resp(here) as operator, trio.resp(there) as writer, trio.resp(there) as reader:
         operator.ask("CLIENT", "PAUSE", "100000", "WRITE")
@@ -84,7 +84,7 @@ def test_script_at_a_secondary_runs_once_and_its_client_gets_the_reply(trio: Clu
             assert client.ask("EXEC") == [b"%d" % count, "OK"]
 
 
-def test_script_at_a_secondary_when_it_is_killed_at_another_then_it_ends(trio: Cluster) -> None:
+def test_script_kill_at_one_secondary_stops_a_script_sent_to_another(trio: Cluster) -> None:
     one, other = trio.secondaries()
     with trio.resp(one) as client, trio.resp(other) as operator:
         assert "No scripts in execution" in str(operator.ask("SCRIPT", "KILL"))
@@ -93,7 +93,7 @@ def test_script_at_a_secondary_when_it_is_killed_at_another_then_it_ends(trio: C
         assert "killed by user" in str(next(client.replies()))
 
 
-def test_function_that_was_loaded_at_a_secondary_then_all_nodes_call_it(trio: Cluster) -> None:
+def test_function_loaded_at_a_secondary_is_callable_at_every_node(trio: Cluster) -> None:
     code = (
         "#!lua name=counting\n"
         "redis.register_function('count', function(keys) return redis.call('INCR', keys[1]) end)"
@@ -108,7 +108,7 @@ def test_function_that_was_loaded_at_a_secondary_then_all_nodes_call_it(trio: Cl
             assert client.ask("GET", "called") == b"%d" % count
 
 
-def test_script_at_a_secondary_when_it_says_that_it_is_unknown_then_is_not_sent_again(
+def test_secondary_does_not_resend_a_script_that_returns_its_own_noscript_error(
     trio: Cluster,
 ) -> None:
     code = "redis.call('INCR', KEYS[1]) return redis.error_reply('NOSCRIPT of mine')"
@@ -120,14 +120,14 @@ def test_script_at_a_secondary_when_it_says_that_it_is_unknown_then_is_not_sent_
             assert client.ask("GET", "sent") == b"%d" % count
 
 
-def test_text_protocol_when_used_at_a_secondary_then_is_refused(trio: Cluster) -> None:
+def test_secondary_refuses_reads_and_writes_in_the_text_protocol(trio: Cluster) -> None:
     """As the user wanted it: only the primary answers."""
     for node_id in trio.secondaries():
         for line in ("SET k v", "GET k"):
             assert trio.ask(node_id, line)["code"] == "NOT_PRIMARY"
 
 
-def test_client_when_it_gave_up_while_the_primary_was_paused_then_its_write_is_not_executed(
+def test_write_of_a_client_that_left_while_the_primary_hung_is_not_executed(
     trio: Cluster,
 ) -> None:
     """It has asked again meanwhile, or will."""
@@ -142,7 +142,7 @@ def test_client_when_it_gave_up_while_the_primary_was_paused_then_its_write_is_n
         assert client.ask("INCR", "given up") == 1
 
 
-def test_secondaries_when_set_to_refuse_then_redis_clients_are_sent_to_the_primary(
+def test_secondary_configured_to_refuse_clients_redirects_them_to_the_primary(
     refusing_trio: Cluster,
 ) -> None:
     primary = refusing_trio.primary()

@@ -33,7 +33,7 @@ def _are_counted(asking: RespConnection) -> bool:
     return _counts(asking) == [3, 3]
 
 
-def test_node_that_hangs_then_others_answer_without_it_and_wait_for_it_once() -> None:
+def test_cluster_wide_query_waits_for_a_hung_node_only_once() -> None:
     with Cluster(*NO_ELECTIONS) as cluster, ExitStack() as stack:
         _listen_at_each(cluster, stack)
         hung = cluster.secondaries()[0]
@@ -53,7 +53,7 @@ def test_node_that_hangs_then_others_answer_without_it_and_wait_for_it_once() ->
         cluster.eventually(lambda: _counts(asking[0]) == [3, 3], "it is asked again")
 
 
-def test_upgrade_when_half_done_then_nodes_of_0_5_0_are_not_queried(tmp_path: Path) -> None:
+def test_cluster_wide_query_skips_nodes_of_version_0_5_0(tmp_path: Path) -> None:
     """That version exits on messages that it does not know."""
     older = older_program(tmp_path, "0.5.0")
     with Cluster(*ENDLESS_TIMERS, server_script=older) as cluster, ExitStack() as stack:

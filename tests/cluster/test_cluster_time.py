@@ -34,7 +34,7 @@ def restart_all(cluster: Cluster, ahead_s: float) -> None:
 
 @pytest.mark.parametrize("who", ["the primary", "all"])
 @simulated
-def test_lock_after_a_wall_clock_was_ahead_lasts_as_long_as_it_should(who: str) -> None:
+def test_key_expires_on_time_after_a_wall_clock_was_briefly_ahead(who: str) -> None:
     """One write in the future, as after a wrong NTP answer, must not stop cluster time."""
     cluster = Cluster.found(*SHORT_TIMERS)
     primary = cluster.primary()
@@ -56,7 +56,7 @@ def test_lock_after_a_wall_clock_was_ahead_lasts_as_long_as_it_should(who: str) 
 
 
 @simulated
-def test_lock_when_a_primary_whose_clock_is_ahead_dies_keeps_its_time() -> None:
+def test_key_keeps_its_ttl_after_the_death_of_a_primary_whose_clock_was_ahead() -> None:
     """The next primary goes on from cluster time, not from its own wall clock."""
     cluster = Cluster.found(*SHORT_TIMERS)
     primary = cluster.primary()
@@ -70,7 +70,7 @@ def test_lock_when_a_primary_whose_clock_is_ahead_dies_keeps_its_time() -> None:
 
 
 @simulated
-def test_time_while_all_nodes_are_down_counts_by_the_clocks() -> None:
+def test_ttls_keep_running_while_all_nodes_are_down() -> None:
     """An hour passes while nothing runs: what had less is gone."""
     cluster = Cluster.found(*SHORT_TIMERS)
     assert cluster.primary().call("SET", "short", "v", "EX", 1800) == "OK"
@@ -83,7 +83,7 @@ def test_time_while_all_nodes_are_down_counts_by_the_clocks() -> None:
 
 
 @simulated
-def test_time_to_live_after_clocks_were_corrected_and_the_power_failed_goes_on() -> None:
+def test_ttl_stays_correct_after_a_clock_correction_and_a_restart_of_all_nodes() -> None:
     """The offset of Unix time is only in the log, which a new primary has to apply first."""
     cluster = Cluster.found(*SHORT_TIMERS)
     primary, unix_s = cluster.primary(), int(time.time()) + HOUR_S + 600

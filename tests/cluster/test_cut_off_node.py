@@ -16,7 +16,7 @@ LATE_S = 0.3
 
 
 @simulated
-def test_caches_subscribers_and_workers_are_told_within_the_times_of_the_manual() -> None:
+def test_partitioned_node_invalidates_caches_and_drops_waiting_clients_in_time() -> None:
     cluster = Cluster.found()
     node = next(each for each in cluster.nodes if each is not cluster.primary())
     cache, subscriber, worker = (node.connect(60) for _ in range(3))
@@ -39,7 +39,7 @@ def test_caches_subscribers_and_workers_are_told_within_the_times_of_the_manual(
 
 
 @simulated
-def test_cache_is_flushed_at_a_former_primary_whose_disk_hangs() -> None:
+def test_deposed_primary_with_a_hung_disk_invalidates_client_side_caches() -> None:
     cluster = Cluster.found()
     node, other = cluster.primary(), cluster.secondaries()[0]
     cache, writer = node.connect(2 * ELECTION_TIMEOUT_S_MAX), other.connect(60)

@@ -107,7 +107,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 # ---- Bootstrap -----------------------------------------------------------------------------------
 
 
-def test_unauthenticated_peer_when_it_offers_a_cluster_then_a_waiting_node_does_not_join(
+def test_new_node_does_not_join_the_cluster_of_an_unauthenticated_peer(
     nodes: Nodes,
 ) -> None:
     """The peer has no secret, and answers on the client port, as versions before 0.4.0 did."""
@@ -134,7 +134,7 @@ def test_unauthenticated_peer_when_it_offers_a_cluster_then_a_waiting_node_does_
         foreign.shutdown()
 
 
-def test_bootstrap_expect_when_all_are_there_then_one_cluster_is_bootstrapped(nodes: Nodes) -> None:
+def test_bootstrap_expect_forms_one_cluster_once_all_nodes_have_started(nodes: Nodes) -> None:
     """The nodes start at any time, and one restarts meanwhile. Later a new node joins with the same flags."""
     flags = ("--bootstrap-expect", "3")
     nodes.start(3, *flags)
@@ -155,7 +155,7 @@ def test_bootstrap_expect_when_all_are_there_then_one_cluster_is_bootstrapped(no
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_bootstrap_expect_when_all_name_one_node_then_that_one_finds_the_others_too(
+def test_bootstrap_expect_works_when_all_nodes_list_only_one_seed_node(
     nodes: Nodes,
 ) -> None:
     """It finds them even after it has lost its disk: no node is named to it, but the members name it."""
@@ -170,7 +170,7 @@ def test_bootstrap_expect_when_all_name_one_node_then_that_one_finds_the_others_
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_primary_when_its_disk_is_not_mounted_then_it_bootstraps_no_second_cluster(
+def test_primary_with_an_unmounted_disk_bootstraps_no_second_cluster(
     nodes: Nodes,
 ) -> None:
     """That looks like a first start, and the other nodes may only be down.
@@ -192,7 +192,7 @@ def test_primary_when_its_disk_is_not_mounted_then_it_bootstraps_no_second_clust
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_cluster_when_it_is_empty_and_join_leads_to_another_then_takes_no_writes(
+def test_empty_cluster_refuses_writes_if_its_join_list_leads_to_another_cluster(
     nodes: Nodes,
 ) -> None:
     """Two clusters were bootstrapped by mistake. A node whose --join names the other says what to do."""
@@ -241,7 +241,7 @@ def day_in(nodes: Nodes) -> object:
     return eventually(read, "a primary answers")[0]
 
 
-def test_restore_when_one_node_has_the_file_and_join_has_names_then_all_get_its_data(
+def test_restore_needs_the_backup_file_on_only_one_node(
     nodes: Nodes, backups: dict[str, str]
 ) -> None:
     """Later that node loses its disk, and joins again with the same flags."""
@@ -258,7 +258,7 @@ def test_restore_when_one_node_has_the_file_and_join_has_names_then_all_get_its_
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_restore_when_the_backups_differ_then_a_node_says_so_and_none_restores(
+def test_restore_is_refused_if_the_nodes_have_different_backups(
     nodes: Nodes, backups: dict[str, str]
 ) -> None:
     started = [
@@ -273,9 +273,7 @@ def test_restore_when_the_backups_differ_then_a_node_says_so_and_none_restores(
     assert not any("restored path" in each.output for each in started)
 
 
-def test_restore_when_the_old_cluster_still_serves_then_it_waits_until_that_is_gone(
-    nodes: Nodes, backups: dict[str, str]
-) -> None:
+def test_restore_waits_until_the_old_cluster_is_gone(nodes: Nodes, backups: dict[str, str]) -> None:
     """The operator goes from machine to machine. The first node must not take the old data again."""
     for number in (1, 2, 3):
         nodes.start(number, EXPECT)
@@ -295,7 +293,7 @@ def test_restore_when_the_old_cluster_still_serves_then_it_waits_until_that_is_g
 # ---- Addresses -----------------------------------------------------------------------------------
 
 
-def test_new_node_when_unreachable_then_is_notified_and_joins_once_that_is_fixed(
+def test_unreachable_new_node_reports_the_problem_and_joins_once_it_is_fixed(
     nodes: Nodes,
 ) -> None:
     """Else it would be a member that never hears from a primary, and would not say why."""
@@ -312,7 +310,7 @@ def test_new_node_when_unreachable_then_is_notified_and_joins_once_that_is_fixed
     nodes.await_one_cluster(voters=2)
 
 
-def test_member_when_it_returns_at_a_wrong_address_then_reports_it_until_fixed(
+def test_member_restarted_with_a_wrong_address_raises_an_alarm_until_fixed(
     nodes: Nodes,
 ) -> None:
     """For instance, after a reboot somebody forgets --host."""
@@ -331,7 +329,7 @@ def test_member_when_it_returns_at_a_wrong_address_then_reports_it_until_fixed(
     nodes.eventually(lambda: not nodes.alarm(2), "nothing is wrong any more")
 
 
-def test_newcomer_when_it_was_let_in_but_is_not_known_any_more_then_it_asks_again(
+def test_admitted_node_that_the_cluster_has_forgotten_asks_to_join_again(
     nodes: Nodes,
 ) -> None:
     """Version 0.1.0 lets a node in at an address where nobody reaches it, and drops it after a minute."""

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_discovery_at_a_new_primary_waits_for_the_lease_like_a_read() -> None:
+def test_new_primary_answers_sentinel_and_slot_queries_after_the_old_lease_ends() -> None:
     cluster = Cluster.found("--read-mode=lease")
     old, new = cluster.primary(), cluster.secondaries()[0]
     sentinel_client, cluster_client = new.connect(60), new.connect(60)

@@ -54,7 +54,7 @@ def await_progress(cluster: Cluster, applications: Sequence[Application]) -> Non
     cluster.eventually(is_there, "all programs count on")
 
 
-def test_applications_at_learners_when_primaries_are_killed_repeatedly_then_see_no_error() -> None:
+def test_clients_of_learners_see_no_error_when_primaries_are_killed() -> None:
     """Each call is done once, and what one learner has answered, the other one shows."""
     with Cluster(*STEADY_TIMERS) as cluster:
         voters = cluster.node_ids
@@ -83,7 +83,7 @@ def test_applications_at_learners_when_primaries_are_killed_repeatedly_then_see_
 
 
 @pytest.mark.parametrize("role", ["PRIMARY", "SECONDARY", "WITNESS"])
-def test_applications_at_two_full_nodes_when_another_machine_dies_then_see_no_error(
+def test_clients_of_a_witness_cluster_see_no_error_when_another_node_dies(
     role: str,
 ) -> None:
     """There are twelve at each. Those whose own node dies lose no call that was answered."""

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 MESSAGES = 300
 
 
-def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order() -> None:
+def test_subscribers_at_all_nodes_get_published_messages_in_order() -> None:
     """Cluster clients listen at any node that they know. One that is alone sends them away."""
     with Cluster(3, args=STEADY_TIMERS) as cluster, ExitStack() as stack:
         primary = cluster.primary()
@@ -47,7 +47,7 @@ def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order()
         assert is_disconnected(listeners[alone])
 
 
-def test_primary_when_killed_then_subscribers_at_other_nodes_are_notified_of_the_new_one() -> None:
+def test_subscribers_get_switch_master_after_the_primary_is_killed() -> None:
     """JedisSentinelPool, Lettuce and others go on only then."""
     with (
         Cluster(args=[*NO_ELECTIONS, "--service-name=accounts"]) as cluster,

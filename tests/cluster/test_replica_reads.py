@@ -19,7 +19,7 @@ def reader(node: Node) -> RespConnection:
 
 
 @simulated
-def test_readonly_when_given_then_this_connection_reads_until_readwrite() -> None:
+def test_readonly_lets_one_connection_read_at_a_secondary_until_readwrite() -> None:
     """READONLY is for reads only, and for one connection only."""
     trio = Cluster.found(*SHORT_TIMERS, "--secondaries=refuse")
     primary = trio.primary()
@@ -35,7 +35,7 @@ def test_readonly_when_given_then_this_connection_reads_until_readwrite() -> Non
 
 
 @simulated
-def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes() -> None:
+def test_blocked_xread_on_a_readonly_connection_gets_a_new_entry() -> None:
     trio = Cluster.found(*SHORT_TIMERS, "--secondaries=refuse")
     primary = trio.primary()
     secondary = trio.others(primary)[0]
@@ -49,7 +49,7 @@ def test_readonly_when_a_client_waits_for_a_stream_then_it_gets_what_comes() -> 
 
 
 @simulated
-def test_secondary_when_read_right_after_a_write_then_shows_it() -> None:
+def test_secondary_shows_a_write_as_soon_as_it_is_acknowledged() -> None:
     """Reads are as fresh as on the primary, a failover included."""
     trio = Cluster.found(*SHORT_TIMERS)
     for _ in range(2):
@@ -67,7 +67,7 @@ def test_secondary_when_read_right_after_a_write_then_shows_it() -> None:
 
 
 @simulated
-def test_secondary_when_a_key_expires_then_it_is_gone_there_and_everywhere() -> None:
+def test_key_seen_as_expired_at_a_secondary_is_expired_at_every_node() -> None:
     """A secondary may say so only when no later primary can show the key again (promise G5)."""
     trio = Cluster.found(*SHORT_TIMERS)
     primary = trio.primary()
@@ -81,7 +81,7 @@ def test_secondary_when_a_key_expires_then_it_is_gone_there_and_everywhere() -> 
 
 
 @simulated
-def test_secondary_when_the_majority_is_lost_then_refuses_fresh_reads() -> None:
+def test_secondary_without_a_majority_refuses_linearizable_reads() -> None:
     """Nobody can say whether what it has is the latest."""
     trio = Cluster.found(*SHORT_TIMERS)
     alone = trio.secondaries()[0]
@@ -94,7 +94,7 @@ def test_secondary_when_the_majority_is_lost_then_refuses_fresh_reads() -> None:
 
 
 @simulated
-def test_stale_reads_when_the_majority_is_lost_then_save_the_data() -> None:
+def test_stale_reads_without_a_majority_return_all_but_expired_keys() -> None:
     """Nobody can delete what has expired. It is not shown, and does not hide the rest."""
     trio = Cluster.found(*SHORT_TIMERS, "--replica-reads=stale")
     with RespConnection(trio.primary().address) as writer:

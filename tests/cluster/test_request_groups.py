@@ -108,7 +108,7 @@ def transfer_leadership(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", [kill, stop, transfer_leadership])
-def test_pipelines_when_the_primary_changes_then_each_write_is_done_once_and_in_order(
+def test_pipelined_writes_run_once_and_in_order_across_a_failover(
     fault: Callable[[Cluster], None],
 ) -> None:
     with Cluster(*STEADY_TIMERS) as cluster:

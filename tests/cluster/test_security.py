@@ -40,7 +40,7 @@ def flags(tmp_path: Path) -> tuple[str, ...]:
     )
 
 
-def test_cluster_when_it_has_a_password_and_tls_then_clients_and_tools_work_through_a_failover(
+def test_clients_and_tools_work_through_a_failover_with_a_password_and_tls(
     flags: tuple[str, ...], tmp_path: Path
 ) -> None:
     with Cluster(*STEADY_TIMERS, *flags) as cluster:
@@ -69,7 +69,7 @@ def test_cluster_when_it_has_a_password_and_tls_then_clients_and_tools_work_thro
             assert client.incr("k") == 3
 
 
-def test_user_when_set_once_then_it_is_there_after_a_failover_a_restart_and_a_restore(
+def test_acl_user_survives_a_failover_a_restart_and_a_restore(
     tmp_path: Path,
 ) -> None:
     def check(cluster: Cluster, name: str) -> None:
@@ -95,7 +95,7 @@ def test_user_when_set_once_then_it_is_there_after_a_failover_a_restart_and_a_re
         check(cluster, cluster.primary())
 
 
-def test_node_when_it_has_another_secret_then_it_does_not_get_in(tmp_path: Path) -> None:
+def test_node_with_a_different_cluster_secret_cannot_join(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         (tmp_path / name).write_text(f"{name}: a secret of its own\n")
     with Cluster(*STEADY_TIMERS, f"--cluster-secret-file={tmp_path / 'ours'}") as cluster:
@@ -110,7 +110,7 @@ def test_node_when_it_has_another_secret_then_it_does_not_get_in(tmp_path: Path)
         )
 
 
-def test_restart_when_the_password_changes_then_each_node_is_asked_with_its_own(
+def test_rolling_restart_can_change_the_password(
     tmp_path: Path,
 ) -> None:
     """Until the last one has restarted, some have the old password and some the new one."""
@@ -125,7 +125,7 @@ def test_restart_when_the_password_changes_then_each_node_is_asked_with_its_own(
 
 
 @pytest.mark.parametrize("has_crashed", [False, True], ids=["serving", "after a crash"])
-def test_unauthenticated_peer_when_it_reaches_the_peer_port_then_is_ignored(
+def test_peer_port_ignores_a_vote_request_from_an_unauthenticated_peer(
     has_crashed: bool,
 ) -> None:
     """Whoever knows all ids, but not the secret, could otherwise depose the primary.
@@ -163,7 +163,7 @@ def test_unauthenticated_peer_when_it_reaches_the_peer_port_then_is_ignored(
         assert after["term"] < before + 1000
 
 
-def test_certificate_when_it_expires_then_the_cluster_keeps_running_warns_and_loads_a_new_one(
+def test_cluster_with_an_expired_certificate_warns_and_keeps_serving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def make(days: float) -> None:

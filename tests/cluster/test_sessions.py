@@ -24,7 +24,7 @@ def single() -> Iterator[Cluster]:
 # ---- Both protocols ----------------------------------------------------------------------------
 
 
-def test_text_protocol_when_a_serial_is_repeated_then_same_reply_and_version(
+def test_retried_session_write_in_the_text_protocol_gets_the_original_reply(
     single: Cluster,
 ) -> None:
     """A person with ``nc`` sees the fields of the command itself, as they were the first time."""
@@ -47,7 +47,7 @@ def test_text_protocol_when_a_serial_is_repeated_then_same_reply_and_version(
         assert connection.ask(f"SESSION DO {session} 3 3 DELETE k")["code"] == "NO_SESSION"
 
 
-def test_memory_when_full_then_a_session_may_be_opened_to_delete_under() -> None:
+def test_session_can_be_opened_above_maxmemory_to_delete_keys() -> None:
     """The command that the session runs decides what the write may do."""
     with (
         Cluster("--max-memory", "20kb", nodes=1) as cluster,
@@ -65,7 +65,7 @@ def test_memory_when_full_then_a_session_may_be_opened_to_delete_under() -> None
 # ---- Several nodes -----------------------------------------------------------------------------
 
 
-def test_serial_when_it_comes_again_to_the_next_primary_then_the_same_answer(
+def test_session_write_retried_at_a_new_primary_gets_the_original_reply(
     trio: Cluster,
 ) -> None:
     """Every node knows what was done, not just the one that did it."""
@@ -98,7 +98,7 @@ def test_serial_when_it_comes_again_to_the_next_primary_then_the_same_answer(
     trio.await_in_sync()
 
 
-def test_client_when_writes_have_an_expiry_then_a_failover_repeats_and_drops_none(
+def test_client_writes_with_a_ttl_run_exactly_once_across_a_failover(
     trio: Cluster,
 ) -> None:
     """The client sends these as transactions in its session, first to a node that does not lead."""

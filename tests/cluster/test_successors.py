@@ -72,7 +72,7 @@ def test_failover_to_a_node_that_hangs_is_refused_and_holds_up_no_write() -> Non
 
 
 @simulated
-def test_failover_waits_for_a_named_node_that_stalls_for_a_second() -> None:
+def test_failover_to_a_named_node_tolerates_a_one_second_stall() -> None:
     primary, (stalled, other) = start_cluster()
     writer = Writer(other)
 

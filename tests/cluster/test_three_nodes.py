@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 # ---- Replies that carry clients across a failover ----------------------------------------------
 
 
-def test_secondary_when_asked_for_a_key_then_moved_names_slot_and_primary(
+def test_moved_reply_of_a_secondary_names_the_slot_and_the_primary(
     refusing_trio: Cluster,
 ) -> None:
     """Redis' cluster clients need the slot. That of ``foo`` is 12182, by Redis' own documentation."""
@@ -37,7 +37,7 @@ def test_secondary_when_asked_for_a_key_then_moved_names_slot_and_primary(
     assert moved == f"-MOVED 12182 {host}:{port}\r\n-MOVED {slot} {host}:{port}\r\n".encode()
 
 
-def test_primary_when_it_steps_down_then_it_closes_its_client_connections(
+def test_primary_closes_its_client_connections_when_it_steps_down(
     refusing_trio: Cluster,
 ) -> None:
     """So clients look for the new primary. A write that waits first gets UNKNOWN (promise G4)."""
@@ -53,7 +53,7 @@ def test_primary_when_it_steps_down_then_it_closes_its_client_connections(
     assert isinstance(reply, OutcomeUnknownError)
 
 
-def test_no_primary_when_it_stays_so_then_a_pipeline_is_held_once_and_refused(
+def test_node_without_a_primary_delays_a_pipeline_only_once_before_refusing_it(
     refusing_trio: Cluster,
 ) -> None:
     """For 1 to 2 s. Then it gets CLUSTERDOWN, after which clients try again by themselves.
@@ -83,7 +83,7 @@ def _has_no_primary(cluster: Cluster, node_id: str) -> bool:
     return status is not None and status["primary"] is None
 
 
-def test_no_primary_when_one_is_elected_meanwhile_then_the_held_command_is_answered(
+def test_command_sent_during_an_election_waits_for_the_new_primary(
     trio: Cluster,
 ) -> None:
     """So a client that asks a secondary sees a failover as a pause, not as an error."""
@@ -109,7 +109,7 @@ def _follows(cluster: Cluster, node_id: str, primary: str) -> bool:
 # ---- Expiry ------------------------------------------------------------------------------------
 
 
-def test_expired_key_when_the_primary_dies_then_stays_deleted_on_all_nodes(
+def test_expired_key_stays_deleted_after_a_failover_and_a_restart(
     trio: Cluster,
 ) -> None:
     """It stays gone through a failover and a restart of all nodes (promise G5), and never goes early."""

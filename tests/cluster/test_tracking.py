@@ -171,7 +171,7 @@ class Readers:
         ]
 
 
-def test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones() -> None:
+def test_client_side_caches_keep_no_stale_value_across_a_failover() -> None:
     """The primary is killed in the middle of the third round. The readers notice nothing."""
     random = Random(2511)
     with Cluster(*STEADY_TIMERS) as cluster, ExitStack() as stack, ThreadPoolExecutor(8) as threads:
@@ -192,7 +192,7 @@ def test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
         assert all(reader.invalidations > ROUNDS for reader in readers.all)
 
 
-def test_own_writes_when_another_node_leads_then_noloop_still_knows_them(trio: Cluster) -> None:
+def test_client_tracking_noloop_skips_own_writes_at_a_secondary(trio: Cluster) -> None:
     """A NOLOOP client keeps what it has written, and is notified of others' writes."""
     primary = trio.primary()
     with trio.resp(primary) as writer, trio.resp(trio.others(primary)[0]) as connection:
@@ -206,7 +206,7 @@ def test_own_writes_when_another_node_leads_then_noloop_still_knows_them(trio: C
         trio.eventually(lambda: reader.catch_up().invalidations, "it hears of that")
 
 
-def test_node_when_it_is_alone_then_its_clients_drop_everything(trio: Cluster) -> None:
+def test_node_without_a_majority_invalidates_all_client_side_caches(trio: Cluster) -> None:
     """The others could have a primary that this node can't reach. The connection stays open."""
     alone = trio.secondaries()[0]
     with trio.resp(alone) as connection:

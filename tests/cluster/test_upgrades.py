@@ -72,7 +72,7 @@ def level(cluster: Cluster, node_id: str) -> object:
     return status and status.get("level", 1)
 
 
-def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_path: Path) -> None:
+def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_path: Path) -> None:
     """And when all know it, it works; and a node that goes back does no harm, and says what it needs."""
     newer = newer_version(tmp_path / "newer")
     with Cluster(*STEADY_TIMERS) as cluster:
@@ -234,7 +234,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
 
 
 @pytest.mark.parametrize("version", sampled([*RELEASED][2:]))
-def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_versions(
+def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
     tmp_path: Path, version: str
 ) -> None:
     """Whichever version leads, and whichever gets the requests."""
@@ -276,7 +276,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
 
 
 @pytest.mark.parametrize("version", sampled(RELEASED))
-def test_node_that_lost_its_data_votes_again_while_the_primary_is_of_an_older_version(
+def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
     tmp_path: Path, version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the upgrade could not go on: with two voters, none may be stopped."""
@@ -319,7 +319,7 @@ SCRIPT = "return redis.call('SADD', 'from-script', 'a')"
 
 
 @pytest.mark.exhaustive
-def test_collections_are_refused_until_all_members_know_them(tmp_path: Path) -> None:
+def test_collection_commands_are_refused_until_all_members_support_them(tmp_path: Path) -> None:
     """By a primary that could do them, because its log has to fit the others."""
     older = older_program(tmp_path / "older", "0.4.0")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
@@ -360,7 +360,9 @@ DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1]
 
 
 @pytest.mark.exhaustive
-def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Path) -> None:
+def test_commands_of_feature_level_8_are_refused_until_all_members_are_upgraded(
+    tmp_path: Path,
+) -> None:
     """With a witness, which is upgraded last: its directory has a format of its own."""
     older = older_program(tmp_path / "older", "0.6.0")
     with Cluster(*SHORT_TIMERS, server_script=older, witness=True) as cluster:
@@ -409,7 +411,7 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
 
 
 @pytest.mark.exhaustive
-def test_databases_beyond_the_first_16_come_when_all_members_know_them(
+def test_more_than_16_databases_are_usable_only_once_all_members_are_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before, the log names none of them: members of version 0.5.0 would stop there."""
@@ -447,7 +449,7 @@ def test_databases_beyond_the_first_16_come_when_all_members_know_them(
 
 
 @pytest.mark.exhaustive
-def test_pending_entries_when_members_are_upgraded_then_are_idle_since_they_were_delivered(
+def test_xpending_idle_times_stay_correct_through_a_rolling_upgrade(
     tmp_path: Path,
 ) -> None:
     """Members of both versions have the same state meanwhile, whichever leads."""
@@ -481,7 +483,7 @@ def test_pending_entries_when_members_are_upgraded_then_are_idle_since_they_were
 
 
 @pytest.mark.exhaustive
-def test_watcher_when_members_are_upgraded_one_after_the_other_then_it_misses_nothing(
+def test_change_feed_misses_no_write_during_a_rolling_upgrade(
     tmp_path: Path,
 ) -> None:
     """It goes past those that do not know FOLLOW yet."""

@@ -74,14 +74,14 @@ def test_witness_with_a_flag_of_another_role_is_refused(flag: str) -> None:
         parse_settings(["--witness", flag], {})
 
 
-def test_witness_has_a_long_log_and_makes_no_backups() -> None:
+def test_witness_defaults_to_a_1_gib_log_and_makes_no_backups() -> None:
     settings = parse_settings(["--witness", "--backup-every=1h"], {})
 
     assert (settings.log_bytes_max, settings.backup_every_s) == (1 << 30, 0)
     assert parse_settings(["--witness", "--max-log=8MiB"], {}).log_bytes_max == 8 << 20
 
 
-def test_backups_when_the_witness_has_the_first_id_then_the_secondary_makes_them() -> None:
+def test_secondary_makes_the_backups_even_if_the_witness_has_the_lowest_id() -> None:
     members = tuple(
         MemberStatus(
             Member(name, name, "h", 1, 2, voter=True, witness=name == "a"),
@@ -150,7 +150,7 @@ def test_witness_serves_no_data_on_any_request_path(shared: Cluster) -> None:
 
 
 @pytest.mark.cluster
-def test_witness_is_a_sentinel_and_in_no_list_of_replicas(shared: Cluster) -> None:
+def test_witness_is_listed_as_a_sentinel_but_never_as_a_replica(shared: Cluster) -> None:
     its_port = str(shared.address(WITNESS).port)
     lists = ["SENTINEL REPLICAS mymaster", "CLUSTER SLOTS", "CLUSTER SHARDS", "INFO replication"]
 
@@ -168,7 +168,9 @@ def test_witness_is_a_sentinel_and_in_no_list_of_replicas(shared: Cluster) -> No
 
 
 @pytest.mark.cluster
-def test_witness_names_the_advertised_master_when_another_node_leads(shared: Cluster) -> None:
+def test_witness_reports_the_same_master_address_as_a_data_node_after_a_failover(
+    shared: Cluster,
+) -> None:
     question = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"
     for _ in FULL:
         shared.manager.failover(report=silent)
@@ -178,7 +180,9 @@ def test_witness_names_the_advertised_master_when_another_node_leads(shared: Clu
 
 
 @pytest.mark.cluster
-def test_libraries_that_know_only_the_witness_find_the_data(shared: Cluster) -> None:
+def test_client_libraries_find_the_data_nodes_from_the_witness_address_alone(
+    shared: Cluster,
+) -> None:
     address = shared.address(WITNESS)
 
     with KVStoreClient([f"redis://{address}/2"]) as ours:
@@ -205,14 +209,14 @@ def test_wait_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
 
 
 @pytest.mark.cluster
-def test_hello_at_the_witness_names_the_same_role_as_role_does(shared: Cluster) -> None:
+def test_hello_and_role_both_report_the_witness_as_a_sentinel(shared: Cluster) -> None:
     hello = ask(shared, WITNESS, "HELLO", "2")
 
     assert hello[hello.index(b"role") + 1] == ask(shared, WITNESS, "ROLE")[0] == b"sentinel"
 
 
 @pytest.mark.cluster
-def test_http_of_the_witness_shows_the_cluster_and_no_data(shared: Cluster) -> None:
+def test_witness_serves_status_and_metrics_over_http_but_no_data(shared: Cluster) -> None:
     paths = "/livez", "/", "/status.json", "/readyz", "/backup", "/changes?keys=*"
 
     assert [fetch(shared, path)[0] for path in paths] == [200, 200, 200, 503, 421, 421]
@@ -225,7 +229,7 @@ def test_http_of_the_witness_shows_the_cluster_and_no_data(shared: Cluster) -> N
 
 
 @pytest.mark.cluster
-def test_manager_shows_the_witness_and_gives_it_no_work_of_a_full_node(
+def test_manager_refuses_to_promote_back_up_or_duplicate_the_witness(
     shared: Cluster, tmp_path: Path
 ) -> None:
     manager = shared.manager
@@ -242,7 +246,7 @@ def test_manager_shows_the_witness_and_gives_it_no_work_of_a_full_node(
 
 
 @pytest.mark.cluster
-def test_users_that_the_witness_does_not_know_work_all_the_same(
+def test_acl_user_unknown_to_the_witness_can_still_use_the_cluster(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask(cluster, "node1", "ACL", "SETUSER", "ann", "on", ">secret", "~*", "&*", "+@all")
@@ -260,7 +264,7 @@ def test_users_that_the_witness_does_not_know_work_all_the_same(
 
 
 @pytest.mark.cluster
-def test_password_that_the_witness_does_not_know_then_the_manager_lacks_access(
+def test_manager_reports_refused_access_after_a_password_unknown_to_the_witness_is_set(
     cluster: Cluster,
 ) -> None:
     ask(cluster, "node1", "ACL", "SETUSER", "default", ">secret")
@@ -271,7 +275,7 @@ def test_password_that_the_witness_does_not_know_then_the_manager_lacks_access(
 
 
 @pytest.mark.cluster
-def test_witness_when_its_flag_is_forgotten_and_so_its_directory_then_error_says_so(
+def test_node_at_the_witness_address_without_the_witness_flag_refuses_to_start(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.kill(WITNESS)
@@ -284,7 +288,7 @@ def test_witness_when_its_flag_is_forgotten_and_so_its_directory_then_error_says
 
 
 @pytest.mark.cluster
-def test_empty_witness_when_no_majority_runs_then_its_old_directory_still_counts(
+def test_witness_started_empty_without_a_majority_can_return_with_its_old_directory(
     tmp_path: Path,
 ) -> None:
     """Its disk was not mounted. With the default timers, the primary leads on for some seconds."""
@@ -310,7 +314,7 @@ def test_empty_witness_when_no_majority_runs_then_its_old_directory_still_counts
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("node_id", ["node2", WITNESS])
-def test_node_when_started_in_the_other_role_then_exits_and_loses_nothing(
+def test_node_restarted_with_the_wrong_witness_flag_exits_and_keeps_its_identity(
     cluster: Cluster, node_id: str, tmp_path: Path
 ) -> None:
     cluster.kill(node_id)
@@ -352,7 +356,7 @@ def strand_node2(cluster: Cluster) -> None:
 
 @provokes(Code.STRANDED)
 @pytest.mark.cluster
-def test_two_of_three_when_they_are_not_enough_then_say_what_to_start(cluster: Cluster) -> None:
+def test_health_check_reports_a_witness_and_a_stale_secondary_as_stranded(cluster: Cluster) -> None:
     strand_node2(cluster)
     assert cluster.manager.health().problems[0].code == Code.STRANDED
 
@@ -363,7 +367,7 @@ def test_two_of_three_when_they_are_not_enough_then_say_what_to_start(cluster: C
 
 
 @pytest.mark.cluster
-def test_newest_data_when_permanently_lost_then_the_rest_can_be_restored(
+def test_cluster_can_be_restored_from_a_stale_secondary_after_losing_the_primarys_disk(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     strand_node2(cluster)
@@ -385,7 +389,7 @@ def test_newest_data_when_permanently_lost_then_the_rest_can_be_restored(
 
 
 @pytest.mark.cluster
-def test_members_come_and_go_and_one_with_data_always_stays(cluster: Cluster) -> None:
+def test_membership_changes_with_a_witness_always_keep_a_data_node(cluster: Cluster) -> None:
     manager = cluster.manager
     cluster.kill(WITNESS)
     shutil.rmtree(cluster.node(WITNESS).directory)
@@ -408,6 +412,6 @@ def test_members_come_and_go_and_one_with_data_always_stays(cluster: Cluster) ->
     assert manager.await_ready().failures_tolerated == 1
 
 
-def test_manager_with_too_few_nodes_for_a_witness_says_so(tmp_path: Path) -> None:
+def test_manager_refuses_a_witness_in_a_cluster_of_two_nodes(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--nodes 3 or more"):
         ClusterManager(2, None, tmp_path, witness=True)

@@ -92,7 +92,7 @@ def test_writes_go_on_while_each_node_is_dead_in_turn(cluster: Cluster) -> None:
 
 
 @simulated
-def test_primary_when_it_dies_and_only_the_witness_has_its_writes_then_they_survive(
+def test_writes_that_only_the_witness_replicated_survive_the_primarys_death(
     cluster: Cluster,
 ) -> None:
     primary, secondary, witness = roles(cluster)
@@ -107,7 +107,7 @@ def test_primary_when_it_dies_and_only_the_witness_has_its_writes_then_they_surv
 
 
 @simulated
-def test_secondary_when_it_lacks_more_than_the_witness_has_then_both_name_the_dead_primary(
+def test_secondary_behind_the_witness_log_asks_for_the_dead_primary_to_be_started(
     cluster: Cluster,
 ) -> None:
     primary, secondary, witness = roles(cluster)
@@ -120,7 +120,9 @@ def test_secondary_when_it_lacks_more_than_the_witness_has_then_both_name_the_de
 
 
 @simulated
-def test_witness_that_was_behind_the_log_helps_to_replace_the_primary(cluster: Cluster) -> None:
+def test_witness_that_fell_behind_the_compacted_log_still_enables_a_failover(
+    cluster: Cluster,
+) -> None:
     primary, _, witness = roles(cluster)
     with witness.cut_off():
         outrun(witness, primary)
@@ -130,7 +132,7 @@ def test_witness_that_was_behind_the_log_helps_to_replace_the_primary(cluster: C
 
 
 @simulated
-def test_witness_that_lost_its_directory_helps_to_replace_the_primary(cluster: Cluster) -> None:
+def test_witness_that_lost_its_directory_still_enables_a_failover(cluster: Cluster) -> None:
     *_, witness = roles(cluster)
     kill_and_write(witness)
     shutil.rmtree(witness.data_dir)

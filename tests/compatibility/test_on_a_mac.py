@@ -28,7 +28,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 @pytest.mark.proof
 @pytest.mark.cluster
-def test_nodes_serve_run_scripts_and_survive_their_primary(cluster: Cluster) -> None:
+def test_cluster_runs_scripts_and_fails_over_on_simulated_macos(cluster: Cluster) -> None:
     primary = cluster.primary()
     near, far = cluster.others(primary)
     with cluster.client() as client:
@@ -52,7 +52,7 @@ def test_nodes_serve_run_scripts_and_survive_their_primary(cluster: Cluster) -> 
 
 @pytest.mark.proof
 @pytest.mark.cluster
-def test_manager_starts_a_cluster_and_replaces_its_primary() -> None:
+def test_failover_demo_passes_on_simulated_macos() -> None:
     """The demonstration of the README, with a cluster of its own."""
     failover = [sys.executable, "example_client.py", "--demo", "failover"]
 
@@ -61,7 +61,7 @@ def test_manager_starts_a_cluster_and_replaces_its_primary() -> None:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("part", range(PARTS))
-def test_fast_tests_pass(part: int) -> None:
+def test_fast_tests_pass_on_simulated_macos(part: int) -> None:
     """``.ci/run exhaustive`` names the newest Python that there is, as other faults show only there."""
     python = os.environ.get("KV_TEST_PYTHON", sys.executable)
     folders = [ROOT / "tests" / package for package in PACKAGES]

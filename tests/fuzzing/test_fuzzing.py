@@ -26,7 +26,7 @@ SEED = 20261124
         for kind in TARGETS.values()
     ],
 )
-def test_target_when_fed_changed_bytes_then_takes_them_as_it_must(kind: type[Target]) -> None:
+def test_fuzz_target_handles_mutated_input_without_a_failure(kind: type[Target]) -> None:
     """The table at the top of ``tests/fuzzing/targets.py`` says what it may do."""
     with kind() as target:
         outcome = fuzz(target, SEED, executions=target.executions)
@@ -55,7 +55,7 @@ class Lock(Target):
 
 
 @pytest.mark.proof
-def test_coverage_when_an_input_gets_further_then_later_ones_go_on_from_there() -> None:
+def test_coverage_guided_fuzzing_finds_an_input_that_unguided_fuzzing_misses() -> None:
     """Without coverage, it would take 16 million random words to find the right one."""
     with Lock() as target:
         guided = fuzz(target, 1, executions=60_000, coverage=Coverage([__file__]))
@@ -67,7 +67,7 @@ def test_coverage_when_an_input_gets_further_then_later_ones_go_on_from_there() 
     assert unguided.finding is None
 
 
-def test_runner_when_a_target_fails_then_it_keeps_the_input_and_says_how_to_replay_it(
+def test_fuzzer_saves_a_failing_input_and_prints_how_to_replay_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A fuzzer that can't fail proves nothing."""

@@ -49,13 +49,13 @@ def run(*argv: object, path: Path = ROOT) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", [*SCRIPTS, "kvstore/__init__.py", "kvstore/startup.py"])
-def test_what_an_old_python_reads_has_nothing_that_it_does_not_know(name: str) -> None:
+def test_entry_scripts_parse_with_python_3_8_syntax(name: str) -> None:
     """A newer statement would end it with a SyntaxError, before the first line runs."""
     ast.parse((ROOT / name).read_text(), feature_version=(3, 8))
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_program_when_python_is_too_old_then_says_so_in_a_line(script: str) -> None:
+def test_programs_report_a_too_old_python_in_one_line(script: str) -> None:
     done = run("-c", OLD_PYTHON, script)
 
     assert done.returncode == 1
@@ -64,14 +64,12 @@ def test_program_when_python_is_too_old_then_says_so_in_a_line(script: str) -> N
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_program_says_its_version(script: str) -> None:
+def test_every_program_prints_its_version(script: str) -> None:
     assert run(script, "--version").stdout == f"{script} {VERSION}\n"
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_program_when_python_leaves_its_directory_out_then_finds_its_packages(
-    script: str, tmp_path: Path
-) -> None:
+def test_programs_find_their_packages_in_python_isolated_mode(script: str, tmp_path: Path) -> None:
     """As with PYTHONSAFEPATH=1, too."""
     done = subprocess.run(
         [sys.executable, "-I", ROOT / script, "--version"],
@@ -90,7 +88,7 @@ def test_program_when_python_leaves_its_directory_out_then_finds_its_packages(
         ("kv-store-server", "raft.py", ""),
     ],
 )
-def test_program_when_another_package_has_a_name_of_ours_then_names_it(
+def test_programs_name_a_foreign_package_that_shadows_raft(
     program: str, file: str, text: str, tmp_path: Path
 ) -> None:
     """PyPI has a package called ``raft``, and users have modules of their own."""
@@ -114,7 +112,7 @@ def test_program_when_another_package_has_a_name_of_ours_then_names_it(
         ("tests.simulated.consensus.batch", "batch.py", "coverage", "requirements-dev.txt"),
     ],
 )
-def test_developers_program_when_a_package_is_missing_then_says_what_to_install(
+def test_developer_tool_says_how_to_install_a_missing_package(
     module: str, name: str, lacks: str, file: str, tmp_path: Path
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules['{lacks}'] = None")
@@ -125,7 +123,7 @@ def test_developers_program_when_a_package_is_missing_then_says_what_to_install(
     assert done.stderr.count("\n") == 1
 
 
-def test_developers_program_when_another_program_is_missing_then_names_it() -> None:
+def test_developer_tool_names_a_missing_executable() -> None:
     """Other files that are missing are a fault of the program."""
     start = "import benchmarks, subprocess; subprocess.run(['no-such-server'])"
     assert run("-c", start).stderr == (
@@ -134,7 +132,7 @@ def test_developers_program_when_another_program_is_missing_then_names_it() -> N
     assert "Traceback" in run("-c", "import benchmarks; open('no-such-file')").stderr
 
 
-def test_client_library_when_the_application_has_a_module_raft_then_names_it(
+def test_client_import_error_names_an_application_module_that_shadows_raft(
     tmp_path: Path,
 ) -> None:
     """The application sees an ImportError, as for any package."""
@@ -154,7 +152,7 @@ def test_client_library_when_the_application_has_a_module_raft_then_names_it(
         ("__init__.py", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
     ],
 )
-def test_installed_store_when_the_library_took_its_raft_away_then_says_how_to_repair_it(
+def test_programs_say_how_to_reinstall_a_missing_or_mismatched_raft_package(
     tmp_path: Path, left: str, code: str
 ) -> None:
     """After durable-raft was uninstalled, or another version of it installed. ``raft`` on PyPI is not ours."""
@@ -178,7 +176,7 @@ def test_installed_store_when_the_library_took_its_raft_away_then_says_how_to_re
     assert "durable-raft" in done.stderr and "pip install raft" not in done.stderr
 
 
-def test_program_that_needs_only_the_errors_loads_little() -> None:
+def test_importing_kvstore_errors_loads_only_a_few_modules() -> None:
     """Such as a service that turns them into answers of its own."""
     done = run(
         "-c",

@@ -66,7 +66,7 @@ def run_ci(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failing", [(), *((name,) for name in STEPS), (*STEPS,)], ids=", ".join)
-def test_all_steps_run_and_those_that_failed_are_listed(
+def test_ci_runs_all_steps_and_lists_the_failed_ones(
     tmp_path: Path, failing: tuple[str, ...]
 ) -> None:
     status, output, failures = run_ci(tmp_path, "|".join(map(STEPS.__getitem__, failing)) or "^$")
@@ -81,7 +81,7 @@ def test_all_steps_run_and_those_that_failed_are_listed(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["", "true"])
-def test_readme_command_that_runs_no_test_is_a_failure(tmp_path: Path, command: str) -> None:
+def test_ci_fails_if_the_readmes_test_command_runs_no_tests(tmp_path: Path, command: str) -> None:
     status, _, failures = run_ci(tmp_path, "^$", command)
 
     assert status == 1
@@ -89,7 +89,7 @@ def test_readme_command_that_runs_no_test_is_a_failure(tmp_path: Path, command: 
 
 
 @pytest.mark.slow
-def test_run_before_a_release_adds_the_exhaustive_tests(tmp_path: Path) -> None:
+def test_release_ci_run_adds_the_exhaustive_tests(tmp_path: Path) -> None:
     status, output, failures = run_ci(tmp_path, "and exhaustive", "python3 -m pytest", "exhaustive")
 
     assert status == 1
@@ -97,7 +97,7 @@ def test_run_before_a_release_adds_the_exhaustive_tests(tmp_path: Path) -> None:
     assert "make exhaustive" in failures
 
 
-def test_seed_is_the_committed_one_unless_a_variable_has_another(
+def test_random_seed_comes_from_the_committed_file_unless_the_environment_overrides_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv(SEED_VARIABLE, raising=False)
@@ -128,7 +128,7 @@ def names_in_ci() -> set[str]:
 
 
 @pytest.mark.proof
-def test_ci_runs_something_of_each_entry_of_its_list(names_in_ci: set[str]) -> None:
+def test_every_entry_of_the_ci_test_list_selects_a_test(names_in_ci: set[str]) -> None:
     assert not ci_list.entries(ci_list.IN_CI) - names_in_ci
 
 
@@ -137,13 +137,13 @@ def test_ci_runs_the_test_of_each_mutant(names_in_ci: set[str]) -> None:
     assert not {mutant.test for mutant in MUTANTS if mutant.test} - names_in_ci
 
 
-def test_list_has_each_guarantee() -> None:
+def test_ci_test_list_covers_every_documented_guarantee() -> None:
     guarded = {subject.partition(":")[0] for subject, tests in ci_list.IN_CI.items() if tests}
 
     assert guarded >= {f"G{number}" for number in range(1, 20)}
 
 
-def test_list_leaves_out_only_modules_and_tests_that_exist() -> None:
+def test_ci_exclusion_list_names_only_existing_modules_and_tests() -> None:
     """A folder would take its future modules out of CI too."""
     for entry in ci_list.entries(ci_list.BEFORE_A_RELEASE):
         file, _, test = entry.partition("[")[0].partition("::")
@@ -158,5 +158,5 @@ def test_list_leaves_out_only_modules_and_tests_that_exist() -> None:
         ("tests/new/test_new.py::TestAny::test_any", False),
     ],
 )
-def test_only_what_the_list_names_is_left_out(test: str, is_left_out: bool) -> None:
+def test_ci_skips_only_tests_on_its_exclusion_list(test: str, is_left_out: bool) -> None:
     assert ci_list.is_left_to_the_release(test) is is_left_out

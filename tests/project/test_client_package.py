@@ -89,7 +89,9 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_client_needs_only_redis_py(environment: Environment, cluster: Cluster) -> None:
+def test_client_package_depends_only_on_redis_py(
+    environment: Environment, cluster: Cluster
+) -> None:
     output = environment.run(f"""
 from importlib.metadata import distributions, version
 import kvstore.redis, kvstore.redis.asyncio
@@ -115,7 +117,7 @@ def test_proxy_serves_without_redis_py(
     assert values == [1, 2]
 
 
-def test_proxy_imports_only_the_standard_library_and_what_is_shipped(wheel: Path) -> None:
+def test_proxy_imports_only_the_standard_library_and_packaged_modules(wheel: Path) -> None:
     """Also inside functions, which one request would not reach."""
     with zipfile.ZipFile(wheel) as archive:
         shipped = {
@@ -137,7 +139,7 @@ def test_proxy_imports_only_the_standard_library_and_what_is_shipped(wheel: Path
     assert not others - shipped.keys()
 
 
-def test_proxy_says_when_an_older_server_package_hides_it(
+def test_proxy_reports_being_shadowed_by_an_older_server_package(
     environment: Environment, tmp_path: Path
 ) -> None:
     (tmp_path / "kvstore").mkdir()
@@ -147,7 +149,7 @@ def test_proxy_says_when_an_older_server_package_hides_it(
         run_program((environment.proxy, "--help"), tmp_path, {"PYTHONPATH": str(tmp_path)})
 
 
-def test_every_module_works_without_the_rest_of_the_project(environment: Environment) -> None:
+def test_every_client_module_imports_without_the_server_package(environment: Environment) -> None:
     """Celery comes from the tests' environment, which is searched last."""
     paths = [path.relative_to(ROOT) for path in ROOT.glob("kvstore/redis/**/*.py")]
     modules = [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in paths]
@@ -160,7 +162,7 @@ assert not {{"raft", "lupa", "psutil", "rich", "prometheus_client"}} & set(sys.m
 """)
 
 
-def test_client_works_from_a_plain_folder(wheel: Path, tmp_path: Path) -> None:
+def test_client_package_imports_from_a_pip_target_directory(wheel: Path, tmp_path: Path) -> None:
     """As after ``pip install --target``, where Python reads no ``.pth`` file."""
     for each in wheel.parent.iterdir():
         shutil.unpack_archive(each, tmp_path, "zip")
@@ -168,7 +170,9 @@ def test_client_works_from_a_plain_folder(wheel: Path, tmp_path: Path) -> None:
     assert str(tmp_path) in run_program((sys.executable, "-S", "-c", IMPORT), tmp_path, {})
 
 
-def test_sdist_gives_the_same_files(source: Path, wheel: Path, tmp_path: Path) -> None:
+def test_client_wheel_built_from_the_sdist_has_the_same_files(
+    source: Path, wheel: Path, tmp_path: Path
+) -> None:
     shutil.unpack_archive(build("sdist", source / "packaging/client", tmp_path), tmp_path / "in")
 
     rebuilt = build("wheel", next((tmp_path / "in").iterdir()), tmp_path)
@@ -177,7 +181,7 @@ def test_sdist_gives_the_same_files(source: Path, wheel: Path, tmp_path: Path) -
         assert sorted(one.namelist()) == sorted(other.namelist())
 
 
-def test_either_distribution_survives_the_removal_of_the_other(
+def test_client_package_survives_uninstalling_the_server_package(
     source: Path, wheel: Path, environment: Environment, tmp_path: Path
 ) -> None:
     """This comes after the tests of the script ``kv-proxy``, which pip deletes with either."""
@@ -194,7 +198,7 @@ def test_either_distribution_survives_the_removal_of_the_other(
     assert "usage: kv-proxy" in run_program(module, tmp_path, {})
 
 
-def test_client_accepts_the_same_python_and_redis_py_as_the_extra() -> None:
+def test_client_package_has_the_same_requirements_as_the_servers_redis_extra() -> None:
     server, client = (
         tomllib.loads((ROOT / folder / "pyproject.toml").read_text())["project"]
         for folder in ("", "packaging/client")

@@ -32,7 +32,7 @@ def texts_of_programs() -> list[str]:
 
 
 @pytest.mark.slow
-def test_every_place_in_the_manual_that_a_text_names_is_there():
+def test_every_manual_section_named_in_a_message_exists():
     """An operator who follows a message at night must not search in vain."""
     texts = texts_of_programs()
     texts += [path.read_text() for path in (ROOT / "kvstore/http/page").glob("*.js")]
@@ -53,7 +53,7 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
 
 
 @pytest.mark.slow
-def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
+def test_every_log_message_in_the_troubleshooting_guide_exists_in_the_code():
     """People search the page for the words that they see."""
     page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()
     head = "| the log says | do |\n"
@@ -67,7 +67,7 @@ def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
-def test_name_of_each_alert_shows_its_annotations(capsys):
+def test_manual_lookup_of_an_alert_name_shows_its_annotations(capsys):
     """An alert is the first that people on call see. They search for its name."""
     shown = {}
     for name in re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text()):
@@ -79,7 +79,7 @@ def test_name_of_each_alert_shows_its_annotations(capsys):
     assert "MEMBER has the problem CODE." in shown["LinkIsCut"]
 
 
-def test_each_problem_code_shows_its_cure_and_is_treated_in_its_section(capsys):
+def test_manual_explains_the_fix_for_every_problem_code(capsys):
     texts = {section.heading: section.text for section in sections("troubleshooting")}
     for code in Code:
         show_manual([code])
@@ -90,7 +90,7 @@ def test_each_problem_code_shows_its_cure_and_is_treated_in_its_section(capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.11.0", "0.12.0"])
-def test_each_link_in_the_messages_of_a_release_shows_its_section(capsys, version):
+def test_manual_links_printed_by_earlier_releases_still_resolve(capsys, version):
     """To rename such a heading, put ``<a id="its-old-anchor"></a>`` before it."""
     source = git("show", f"{RELEASED[version].commit}:kvstore/text/manual_links.py")
     links = re.findall(r'_link\("(\w+)", "(.+)"\)', source)
@@ -119,7 +119,7 @@ def test_each_link_in_the_messages_of_a_release_shows_its_section(capsys, versio
         ("capacity", "## Will it carry my load?"),
     ],
 )
-def test_name_of_a_released_page_shows_its_subject(capsys, name: str, heading: str):
+def test_manual_page_names_of_earlier_releases_still_resolve(capsys, name: str, heading: str):
     show_manual([name])
 
     assert heading in capsys.readouterr().out.splitlines()[:3]
@@ -236,7 +236,7 @@ ANSWERS: Final = {
 
 
 @pytest.mark.slow
-def test_search_shows_the_answer_first():
+def test_manual_search_ranks_the_answer_to_common_questions_first():
     missed = [
         question
         for question, answer in ANSWERS.items()
@@ -246,7 +246,7 @@ def test_search_shows_the_answer_first():
     assert missed == []
 
 
-def test_heading_that_each_release_repeats_shows_the_newest_and_is_not_suggested_again(capsys):
+def test_changelog_lookup_of_a_repeated_heading_shows_only_the_newest_release(capsys):
     show_manual(["changelog", "upgrading"])
 
     shown = capsys.readouterr().out
@@ -255,14 +255,14 @@ def test_heading_that_each_release_repeats_shows_the_newest_and_is_not_suggested
 
 
 @pytest.mark.parametrize("markup", ["<a id=", "<!--"])
-def test_anchors_and_comments_are_not_shown(capsys, markup: str):
+def test_manual_viewer_hides_html_anchors_and_comments(capsys, markup: str):
     show_manual(["troubleshooting"])
 
     assert markup in pages()["troubleshooting"].read_text()
     assert markup not in capsys.readouterr().out
 
 
-def test_search_for_sessions_shows_both_kinds(capsys):
+def test_manual_search_for_sessions_finds_client_sessions_and_web_sessions(capsys):
     show_manual(["sessions"])
 
     shown = capsys.readouterr().out

@@ -15,13 +15,13 @@ from tests.support.old_commands import PATHS, PROGRAMS, TESTS, translate_argumen
 from tests.support.program import ROOT, run_program
 
 
-def test_old_names_lead_to_files_that_exist() -> None:
+def test_aliases_of_moved_test_files_point_to_existing_files() -> None:
     assert not [new for new in (*PROGRAMS.values(), *PATHS.values()) if not (TESTS / new).exists()]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASED)
-def test_modules_and_paths_in_the_commands_of_a_release_are_found(version: str) -> None:
+def test_documented_test_commands_of_earlier_releases_still_resolve(version: str) -> None:
     manual = git("grep", "-h", "tests[./]", RELEASED[version].commit, "--", "*.md")
     modules = re.findall(r"-m (tests(?:\.\w+)+)", manual)
     commands = re.findall(r"pytest [^`|\n]*", manual)
@@ -37,7 +37,7 @@ def test_modules_and_paths_in_the_commands_of_a_release_are_found(version: str) 
 
 
 @pytest.mark.slow
-def test_program_runs_by_its_old_name() -> None:
+def test_chaos_runner_works_under_its_old_module_name() -> None:
     def run(module: str) -> str:
         return run_program([sys.executable, "-m", module, "--list"], ROOT, os.environ)
 

@@ -82,7 +82,7 @@ def test_package_holds_every_module_and_the_version(installed: Installation) -> 
     assert not [name for name in DATA_FILES if not (installed.site / name).exists()]
 
 
-def test_installed_manual_is_whole_and_opens_at_the_sections_that_messages_name(
+def test_installed_manual_is_complete_and_opens_a_section_named_in_a_message(
     installed: Installation,
 ) -> None:
     assert manual_files(installed.site / "kvstore/manual") == MANUAL
@@ -180,7 +180,7 @@ def test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide(
     assert "2 passed" in run_program(command, tmp_path, installed.environ)
 
 
-def test_library_is_a_distribution_of_its_own(tmp_path: Path) -> None:
+def test_raft_library_installs_and_runs_as_a_standalone_package(tmp_path: Path) -> None:
     """With its licence and its README, and without the store or any other package."""
     source, site = shutil.copytree(ROOT / "raft", tmp_path / "source"), tmp_path / "site"
     offline = ("--no-index", "--no-build-isolation", f"--target={site}")

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.proof]
 PASSED_MIN = 600  # so that the proof fails if most tests are skipped, or not found
 
 
-def test_library_when_it_is_copied_with_its_tests_then_the_fast_ones_pass(tmp_path: Path) -> None:
+def test_fast_raft_tests_pass_without_the_rest_of_the_repository(tmp_path: Path) -> None:
     """Without the store, this project's settings for pytest, or any plugin but pytest-timeout."""
     for folder in ("raft", "tests/raft"):
         ignore = shutil.ignore_patterns("__pycache__")

@@ -104,7 +104,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 @pytest.mark.cluster
-def test_readme_and_quickstart_read_from_top_to_bottom_do_what_they_say(reader: Reader) -> None:
+def test_readme_and_quickstart_commands_work_in_a_fresh_clone(reader: Reader) -> None:
     """A fresh clone runs, and loses nothing that a reader destroys."""
     started = reader.types(f"{block('run')} --base-port {reader.ports[0]}")
     assert "Cluster started successfully!" in started
@@ -181,14 +181,14 @@ def test_every_test_runs_with_the_readmes_command_or_one_make_target() -> None:
 
 
 @pytest.mark.slow
-def test_tables_that_follow_from_the_code_are_up_to_date() -> None:
+def test_generated_tables_in_the_docs_are_up_to_date() -> None:
     """``make tables`` writes them."""
     for name, text in render_tables().items():
         page, content = insert_into_page("table", name, text)
         assert page.read_text() == content, f"{page.name} is old: run `make tables`"
 
 
-def test_figures_in_the_pages_are_those_that_were_measured() -> None:
+def test_benchmark_numbers_in_the_docs_match_the_recorded_results() -> None:
     """``make tables`` writes them too."""
     for name, text in results.render_tables().items():
         page, content = insert_into_page("results", name, text)
@@ -208,7 +208,7 @@ def test_manifest_has_a_line_for_every_root_file_and_top_folder() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_links_of_a_page_lead_somewhere(page: Path) -> None:
+def test_relative_links_in_the_docs_resolve(page: Path) -> None:
     """To a file of this tree, and to a heading in it."""
     for target, anchor in re.findall(r"\]\(([^)#\s]*)(?:#([^)\s]+))?\)", page.read_text()):
         if target.startswith(("http://", "https://")):

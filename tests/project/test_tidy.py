@@ -181,7 +181,7 @@ TEXTS = [*ALL_SOURCES, *PAGES, *SETTINGS]
 
 
 @pytest.mark.slow
-def test_imports_point_downwards() -> None:
+def test_no_module_imports_from_a_higher_layer() -> None:
     """No module needs a package above its own."""
     upwards = [
         f"{module} imports {name}"
@@ -212,7 +212,7 @@ def test_packages_import_each_other_without_a_cycle() -> None:
 
 
 @pytest.mark.slow
-def test_tools_import_nothing_that_runs_in_a_node() -> None:
+def test_client_tools_import_no_server_only_modules() -> None:
     """The manager and the client reach nodes only as any program can."""
     inside = [
         f"{module} imports {name}"
@@ -238,7 +238,7 @@ def test_nodes_import_nothing_of_the_client_library() -> None:
     assert not imported
 
 
-def test_store_uses_raft_only_through_its_node() -> None:
+def test_store_uses_raft_only_through_the_raft_node_api() -> None:
     """What ``RaftNode`` lacks goes into ``raft/internal.py``. Only the log is opened before there is a node."""
     store = [path for module, path in MODULES.items() if not _is_in(module, ("raft", *TOOLS))]
     reaches_in = re.compile(r"\.driver\b(?!\.bootstrap import)|\bnode\._[a-z]")
@@ -246,7 +246,7 @@ def test_store_uses_raft_only_through_its_node() -> None:
     assert not _lines_with(reaches_in, store)
 
 
-def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None:
+def test_raft_tests_import_nothing_from_kvstore_or_its_tests() -> None:
     """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/project/test_raft_alone.py``."""
     allowed = ("raft", "tests.raft", "pytest", "hypothesis", "trustme", *sys.stdlib_module_names)
     allowed += ("cryptography",)  # it comes with trustme
@@ -328,7 +328,7 @@ def test_no_class_uses_private_members_of_another() -> None:
 
 
 @pytest.mark.slow
-def test_pure_modules_import_nothing_that_touches_the_world() -> None:
+def test_pure_modules_import_no_io_time_or_threading_modules() -> None:
     """The same input gives the same output on every node, and in every simulated run."""
     impure = {
         (module, name)
@@ -357,7 +357,7 @@ def _impurity(node: ast.AST) -> bool:
 
 
 @pytest.mark.slow
-def test_pure_modules_call_nothing_that_touches_the_world() -> None:
+def test_pure_modules_call_no_io_or_nondeterministic_builtins() -> None:
     """Neither builtins nor the random generator that all share."""
     impure = [
         f"{_name(path)}:{getattr(node, 'lineno', 0)}: {ast.unparse(node)}"
@@ -402,7 +402,7 @@ def _modules_of_a_node_with(pattern: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_node_reads_time_from_its_clock() -> None:
+def test_server_code_reads_time_only_through_the_injected_clock() -> None:
     """Otherwise a test could only race that timer. See ``raft/util/clock.py``."""
     reads = r"\btime\.(monotonic|perf_counter|thread_time|clock_gettime)|from time import|\bClock\("
 
@@ -424,7 +424,7 @@ def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_no_two_modules_define_a_size_limit_of_one_name() -> None:
+def test_size_limit_constants_have_unique_names_across_modules() -> None:
     """Limits that depend on each other are derived from one, as in ``raft/core/limits.py``."""
     names = Counter(
         name
@@ -458,7 +458,7 @@ READS_OWN_JSON: Final = {
 
 
 @pytest.mark.slow
-def test_json_of_others_is_read_by_the_function_that_counts_its_brackets() -> None:
+def test_untrusted_json_is_parsed_only_by_the_depth_limited_parser() -> None:
     """Else 20 KB of brackets end the process on Python 3.13."""
     wrong = [
         f"{_name(path)}:{node.lineno}"
@@ -484,7 +484,7 @@ ASKS_FIRST: Final = {
 
 
 @pytest.mark.slow
-def test_program_needs_no_call_that_some_pythons_lack() -> None:
+def test_platform_specific_calls_appear_only_in_modules_with_a_fallback() -> None:
     """Those for macOS lack many. Others lack some, as they were built on an old system: conda-forge's."""
     mac = ast.parse((ROOT / "tests/support/mac/sitecustomize.py").read_text())
     (table,) = (
@@ -507,7 +507,7 @@ def test_program_needs_no_call_that_some_pythons_lack() -> None:
     ]
 
 
-def test_files_are_made_durable_by_the_function_that_knows_macos() -> None:
+def test_only_the_disk_module_calls_fsync() -> None:
     """There ``os.fsync`` leaves them in the drive's own memory."""
     own = _lines_with(re.compile(r"\bos\.f(data)?sync\b"), SOURCES)
 
@@ -515,7 +515,7 @@ def test_files_are_made_durable_by_the_function_that_knows_macos() -> None:
 
 
 @pytest.mark.slow
-def test_no_text_names_a_path_of_one_machine() -> None:
+def test_sources_and_docs_contain_no_machine_specific_paths() -> None:
     """All texts hold on any machine."""
     machine_path = re.compile(r"(?<![\w.~$})-])/(work|root|home|tmp|Users)\b")
 
@@ -560,7 +560,7 @@ def _literals(node: ast.AST) -> set[str]:
 
 
 @pytest.mark.slow
-def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
+def test_documented_thread_names_match_the_code() -> None:
     """The guide's table of threads is complete, and each row is a thread that exists.
 
     A row's first cell holds the name in backticks: `raft-timer`, `client-<n>`.
@@ -582,7 +582,7 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
     assert in_guide - {"main"} == in_code
 
 
-def test_map_names_every_package() -> None:
+def test_kvstore_readme_lists_every_package() -> None:
     named = set(re.findall(r"`(\w+)/`", (ROOT / "kvstore/README.md").read_text()))
 
     assert named - {"raft", "kvstore"} == {
@@ -590,7 +590,7 @@ def test_map_names_every_package() -> None:
     }
 
 
-def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
+def test_architecture_guide_lists_the_packages_in_layer_order() -> None:
     """In the order in which imports point."""
     guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
     picture = guide.partition("\n kvstore/ ")[2].partition("\n\n")[0]
@@ -653,7 +653,7 @@ def _definitions(path: Path) -> set[str]:
 
 
 @pytest.mark.slow
-def test_comments_name_members_that_exist() -> None:
+def test_class_members_named_in_comments_exist() -> None:
     """``Class.member`` is defined in a module that has the class, or one of its bases."""
     members: dict[str, set[str]] = {}
     bases: dict[str, set[str]] = {}
@@ -673,7 +673,7 @@ def test_comments_name_members_that_exist() -> None:
     ]
 
 
-def test_pages_name_files_that_exist() -> None:
+def test_file_paths_named_in_the_docs_exist() -> None:
     """Those of this tree are named by their path from its root."""
     path = re.compile(r"`((?:raft|kvstore|tests|benchmarks|docs|deploy)/[\w/.-]*)`")
     named = {(_name(page), name) for page in PAGES for name in path.findall(page.read_text())}

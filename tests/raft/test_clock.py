@@ -19,7 +19,7 @@ from tests.raft.support.trio import ENDLESS, Server, Trio
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 
-def test_real_clock_is_the_builtin_itself() -> None:
+def test_real_clock_is_time_monotonic_without_a_wrapper() -> None:
     """A wrapper would cost every request several calls."""
     assert REAL_CLOCK.now_s is time.monotonic
 
@@ -40,11 +40,11 @@ def test_wait_lasts_until_it_succeeds_or_the_clock_reaches_its_deadline(
     assert asked_s == timeouts_s
 
 
-def test_real_deadline_that_has_passed_leaves_no_negative_time() -> None:
+def test_expired_deadline_has_zero_time_left() -> None:
     assert RealDeadline(-1.0).left_s == 0.0
 
 
-def test_loop_thread_is_replaced_only_once_the_clock_says_that_it_is_blocked() -> None:
+def test_blocked_event_loop_thread_is_replaced_only_after_the_time_limit() -> None:
     clock, failures = SteppedClock(), list[BaseException]()
     with closing(EventLoop(failures.append, clock)) as loop:
         since_s = loop.enter_blocking()
@@ -59,7 +59,7 @@ def test_loop_thread_is_replaced_only_once_the_clock_says_that_it_is_blocked() -
     assert not failures
 
 
-def test_loop_thread_that_takes_over_goes_on_although_its_starter_is_slow() -> None:
+def test_replacement_event_loop_thread_runs_even_if_thread_start_returns_late() -> None:
     clock, failures, iterations = SteppedClock(), list[BaseException](), threading.Semaphore(0)
     start = threading.Thread.start
 
@@ -79,7 +79,7 @@ def test_loop_thread_that_takes_over_goes_on_although_its_starter_is_slow() -> N
 
 
 @pytest.mark.slow
-def test_cluster_on_a_stepped_clock_elects_and_times_out_as_it_is_stepped(tmp_path: Path) -> None:
+def test_elections_and_timeouts_follow_a_manually_advanced_clock(tmp_path: Path) -> None:
     """Writes need no time at all, and cluster time moves by exactly the steps."""
     trio, clock = Trio(tmp_path, ENDLESS), SteppedClock()
     trio.clock = clock

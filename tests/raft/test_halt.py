@@ -30,7 +30,9 @@ def compare(check: HashCheck, own_hash: int, leaders_hash: int) -> None:
     check.answer(7, own_hash)
 
 
-def test_halt_after_a_restart_lasts_until_the_state_equals_a_leaders(tmp_path: Path) -> None:
+def test_diverged_node_stays_halted_after_a_restart_until_its_hash_matches_the_leaders(
+    tmp_path: Path,
+) -> None:
     check, file = started(tmp_path)
     check.halt_reason = "it differs: do this"
     file.update()
@@ -48,7 +50,7 @@ def test_halt_after_a_restart_lasts_until_the_state_equals_a_leaders(tmp_path: P
     assert not started(tmp_path)[0].halt_reason
 
 
-def test_halt_without_a_restart_does_not_end() -> None:
+def test_diverged_node_stays_halted_without_a_restart_even_if_its_hash_matches() -> None:
     """Whatever has damaged the state is still in this process."""
     check = HashCheck("a")
     check.halt_reason = "it differs"
@@ -59,7 +61,7 @@ def test_halt_without_a_restart_does_not_end() -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\0\r\n" * 10_000], ids=["empty", "damaged"])
-def test_file_without_a_reason_halts_too(tmp_path: Path, content: bytes) -> None:
+def test_empty_or_damaged_halt_file_still_halts_the_node(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "halted").write_bytes(content)
 
     reason = started(tmp_path)[0].halt_reason
@@ -68,7 +70,7 @@ def test_file_without_a_reason_halts_too(tmp_path: Path, content: bytes) -> None
     assert "\n" not in reason
 
 
-def test_file_when_the_disk_is_full_is_written_later(
+def test_halt_file_write_is_retried_after_a_disk_full_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     check, file = started(tmp_path)
@@ -91,7 +93,7 @@ def restart(*servers: Server) -> None:
 
 
 @pytest.mark.slow
-def test_node_that_has_saved_a_wrong_state_serves_nothing_after_a_restart(
+def test_node_that_saved_a_diverged_state_serves_nothing_after_a_restart(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio()
@@ -112,7 +114,7 @@ def test_node_that_has_saved_a_wrong_state_serves_nothing_after_a_restart(
 
 
 @pytest.mark.proof
-def test_nodes_without_a_majority_that_agrees_wait_until_the_operator_trusts_one(
+def test_two_diverged_nodes_stay_halted_until_the_operator_deletes_one_halt_file(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio(count=2)
@@ -132,7 +134,7 @@ def test_nodes_without_a_majority_that_agrees_wait_until_the_operator_trusts_one
 
 
 @pytest.mark.slow
-def test_leadership_is_not_offered_to_a_node_that_has_halted(
+def test_leadership_is_not_transferred_to_a_halted_node(
     make_trio: Callable[..., Trio],
 ) -> None:
     """It would not stand, and writes would wait for an election timeout."""
@@ -150,7 +152,7 @@ def test_leadership_is_not_offered_to_a_node_that_has_halted(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 1])
-def test_leadership_goes_to_the_node_that_answers_hash_checks(
+def test_leadership_transfer_prefers_the_node_that_answers_state_hash_checks(
     make_trio: Callable[..., Trio], index: int
 ) -> None:
     """The other has the same log, but has not applied it as far as the leader knows."""

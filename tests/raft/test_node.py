@@ -41,7 +41,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.proof]
 # ---- Writes and reads --------------------------------------------------------------------------
 
 
-def test_propose_when_no_heartbeat_is_due_then_all_nodes_apply_it_all_the_same(
+def test_followers_apply_a_write_without_waiting_for_a_heartbeat(
     make_trio: Callable[..., Trio],
 ) -> None:
     """A follower learns of a commit within milliseconds, not with the next heartbeat."""
@@ -50,7 +50,7 @@ def test_propose_when_no_heartbeat_is_due_then_all_nodes_apply_it_all_the_same(
     trio.await_applied(trio.leader().set("a", "1"))
 
 
-def test_propose_when_the_leader_does_not_know_an_entry_then_all_behind_it_are_unknown_at_once(
+def test_leader_that_cannot_apply_an_unknown_command_steps_down_and_fails_the_write(
     make_trio: Callable[..., Trio],
 ) -> None:
     """They are committed but never applied here, so waiting for them would not help."""
@@ -64,7 +64,7 @@ def test_propose_when_the_leader_does_not_know_an_entry_then_all_behind_it_are_u
     assert leader.holds("k") is None
 
 
-def test_propose_when_a_command_fits_into_no_message_then_it_is_refused(shared_trio: Trio) -> None:
+def test_command_too_large_for_a_message_is_refused(shared_trio: Trio) -> None:
     """Once in the log, it would break the links to the others again and again."""
     node = shared_trio.leader().node
     last_index = node.status().last_index
@@ -75,7 +75,7 @@ def test_propose_when_a_command_fits_into_no_message_then_it_is_refused(shared_t
     assert node.status().last_index == last_index
 
 
-def test_timestamp_when_a_secondary_only_guesses_the_time_then_it_names_the_primary(
+def test_follower_without_cluster_time_refuses_to_issue_a_timestamp(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The first versions do not send each other the time, so a node that has just started guesses."""
@@ -89,7 +89,7 @@ def test_timestamp_when_a_secondary_only_guesses_the_time_then_it_names_the_prim
         follower.node.stamp_ms()
 
 
-def test_cron_when_the_leaders_state_machine_wants_something_then_it_is_replicated(
+def test_only_the_leader_proposes_the_state_machines_cron_commands(
     shared_trio: Trio,
 ) -> None:
     """Only the leader proposes what its state machine wants, such as deleting what has expired."""
@@ -109,7 +109,7 @@ def test_cron_when_the_leaders_state_machine_wants_something_then_it_is_replicat
 
 
 @pytest.mark.parametrize("error", [BusyError, NoLeaderError])
-def test_cron_when_the_core_refuses_it_then_the_node_lives_on(
+def test_node_survives_a_rejected_cron_proposal(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     """Cron commands can wait: the state machine asks for them again."""
@@ -132,7 +132,7 @@ def test_cron_when_the_core_refuses_it_then_the_node_lives_on(
     assert not leader.fatal
 
 
-def test_writes_and_reads_when_the_timer_sleeps_then_none_waits_for_it(
+def test_writes_and_reads_never_wait_for_a_timer_tick(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever makes work due wakes the loop. If it did not, the next tick would hide that."""
@@ -150,7 +150,7 @@ def test_writes_and_reads_when_the_timer_sleeps_then_none_waits_for_it(
         each.result(WAIT_TIMEOUT_S)
 
 
-def test_leader_when_its_loop_is_stuck_then_another_leads(make_trio: Callable[..., Trio]) -> None:
+def test_leader_with_a_stuck_event_loop_is_replaced(make_trio: Callable[..., Trio]) -> None:
     """It hears no answers any more, and must not keep its clients waiting."""
     trio = make_trio()
     old = trio.leader()
@@ -171,7 +171,7 @@ def test_leader_when_its_loop_is_stuck_then_another_leads(make_trio: Callable[..
     trio.await_applied(new.set("k", "1"))
 
 
-def test_leader_when_one_command_takes_longer_than_an_election_timeout_then_it_goes_on_to_lead(
+def test_leader_stays_leader_during_a_command_longer_than_the_election_timeout(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An intersection of two large sets takes seconds, and ends with an answer."""
@@ -193,7 +193,7 @@ def test_leader_when_one_command_takes_longer_than_an_election_timeout_then_it_g
     assert leader.get("slow") == b"1"
 
 
-def test_steps_when_they_hold_the_loop_then_each_is_logged_by_its_name(
+def test_slow_event_loop_steps_are_logged_by_name(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raft.transport.event_loop")
@@ -213,7 +213,7 @@ def test_steps_when_they_hold_the_loop_then_each_is_logged_by_its_name(
 # ---- A leader that is cut off ------------------------------------------------------------------
 
 
-def test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown(
+def test_write_on_a_partitioned_leader_fails_with_unknown_outcome(
     make_trio: Callable[..., Trio],
 ) -> None:
     """A write that was proposed never gets a definite error (promise G4). Here it is rolled back."""
@@ -236,7 +236,7 @@ def test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown(
 # ---- Death -------------------------------------------------------------------------------------
 
 
-def test_client_thread_that_meets_a_bug_of_the_node_notifies_the_application(
+def test_assertion_failure_in_a_client_thread_is_reported_as_fatal(
     tmp_path: Path,
 ) -> None:
     """An assertion that fails means a damaged core, whichever thread finds out."""
@@ -257,7 +257,7 @@ def test_client_thread_that_meets_a_bug_of_the_node_notifies_the_application(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("during", ["apply", "append", "cron"])
-def test_thread_that_dies_notifies_the_application(tmp_path: Path, during: str) -> None:
+def test_crash_of_a_node_thread_is_reported_as_fatal(tmp_path: Path, during: str) -> None:
     """A node that lives on without one of its threads, or without its disk, harms the cluster."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
@@ -283,7 +283,7 @@ def test_thread_that_dies_notifies_the_application(tmp_path: Path, during: str) 
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_core_when_it_contradicts_itself_then_the_process_ends(tmp_path, monkeypatch) -> None:
+def test_broken_raft_invariant_is_reported_as_fatal(tmp_path, monkeypatch) -> None:
     """A node with a bug, or with bad memory, ends before it misleads the others."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
@@ -308,7 +308,7 @@ def never_doubting(server: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
     return server
 
 
-def test_stop_when_a_write_waits_then_its_outcome_is_unknown(
+def test_shutdown_fails_a_pending_write_with_unknown_outcome(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the writer would wait for a node that has ended."""
@@ -325,7 +325,7 @@ def test_stop_when_a_write_waits_then_its_outcome_is_unknown(
     assert isinstance(write.exception(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
 
 
-def test_stop_when_a_read_waits_then_it_ends_once(make_trio: Callable[..., Trio]) -> None:
+def test_shutdown_fails_each_pending_read_exactly_once(make_trio: Callable[..., Trio]) -> None:
     """The core still has the read, and may get it confirmed after the stop."""
     trio = make_trio()
     leader = trio.leader()
@@ -348,7 +348,9 @@ def test_stop_when_a_read_waits_then_it_ends_once(make_trio: Callable[..., Trio]
     assert [type(pending.error) for pending in ended] == [NoLeaderError, NoLeaderError]
 
 
-def test_peer_that_says_what_can_not_be_is_not_listened_to(make_trio: Callable[..., Trio]) -> None:
+def test_leader_rejects_an_impossible_peer_message_and_keeps_running(
+    make_trio: Callable[..., Trio],
+) -> None:
     """The peer loses its connection, and this process goes on. Earlier messages still count."""
     trio = make_trio()
     leader = trio.leader()
@@ -363,7 +365,7 @@ def test_peer_that_says_what_can_not_be_is_not_listened_to(make_trio: Callable[.
     assert not leader.fatal
 
 
-def test_append_that_takes_the_disk_is_left_to_another_thread(
+def test_entries_for_a_lagging_follower_are_read_from_disk_off_the_event_loop(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop must not wait for it."""
@@ -388,7 +390,7 @@ def test_append_that_takes_the_disk_is_left_to_another_thread(
     assert readers == {"snapshot-transfer"}
 
 
-def test_stop_then_no_thread_of_the_node_is_left(tmp_path: Path) -> None:
+def test_stopped_node_leaves_no_thread_running(tmp_path: Path) -> None:
     """A thread that is left could still write to the disk."""
     before = set(threading.enumerate())
     trio = Trio(tmp_path, QUICK).start()
@@ -403,7 +405,7 @@ def test_stop_then_no_thread_of_the_node_is_left(tmp_path: Path) -> None:
 # ---- The hash check of states (promise G6) -----------------------------------------------------
 
 
-def test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so(
+def test_follower_whose_state_hash_differs_from_the_majority_stops_serving(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The majority's state counts. Its log was right all along, so a restart fixes it."""
@@ -457,7 +459,7 @@ class Clock:
         return self.now_s if self.stands else time.monotonic()
 
 
-def test_async_when_a_write_is_acked_before_apply_then_ok_comes_from_the_leaders_own_disk(
+def test_async_write_is_acknowledged_without_a_majority_and_can_be_lost(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The mode's promise and its price: without a majority such a write is answered, and lost."""
@@ -480,7 +482,7 @@ def test_async_when_a_write_is_acked_before_apply_then_ok_comes_from_the_leaders
     assert old.holds("hasty") is None
 
 
-def test_async_when_a_read_follows_a_write_then_it_sees_it(make_trio: Callable[..., Trio]) -> None:
+def test_read_sees_a_preceding_async_write(make_trio: Callable[..., Trio]) -> None:
     """OK came before the commit. A reader that got this OK must find the write all the same."""
     trio = make_trio(ASYNC)
     leader = trio.leader()
@@ -490,7 +492,7 @@ def test_async_when_a_read_follows_a_write_then_it_sees_it(make_trio: Callable[.
         assert leader.get("k") == str(i).encode()
 
 
-def test_async_when_a_write_is_not_committed_then_not_even_the_lease_answers_without_it(
+def test_lease_read_does_not_bypass_an_uncommitted_async_write(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The read waits for the commit, which never comes here; an old value would be a lie."""
@@ -507,7 +509,7 @@ def test_async_when_a_write_is_not_committed_then_not_even_the_lease_answers_wit
     assert isinstance(read.exception(WAIT_TIMEOUT_S), NoLeaderError | NotLeaderError)
 
 
-def test_read_when_the_leader_is_cut_off_and_has_no_lease_then_it_is_refused(
+def test_partitioned_leader_without_a_lease_refuses_reads(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Thesis 6.4: another node may lead by now."""
@@ -520,7 +522,9 @@ def test_read_when_the_leader_is_cut_off_and_has_no_lease_then_it_is_refused(
     assert _refuses_reads(leader)
 
 
-def test_lease_when_it_is_valid_then_a_read_needs_no_round(make_trio: Callable[..., Trio]) -> None:
+def test_partitioned_leader_serves_reads_until_its_lease_expires(
+    make_trio: Callable[..., Trio],
+) -> None:
     """Thesis 6.4.1: nobody else can lead before the lease ends; after that no read passes."""
     trio = make_trio(LEASE)
     leader, clock = _with_lease(trio)
@@ -534,7 +538,7 @@ def test_lease_when_it_is_valid_then_a_read_needs_no_round(make_trio: Callable[.
     eventually(lambda: not leader.node.is_leader, "it steps down")
 
 
-def test_lease_when_the_machine_has_slept_then_it_is_over(
+def test_lease_expires_while_the_machine_is_suspended(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others were awake, and may have elected another leader. ``time.monotonic`` stood still."""
@@ -575,7 +579,7 @@ def _refuses_reads(server: Server) -> bool:
     return False
 
 
-def test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_has_run_out(
+def test_new_leader_refuses_requests_until_the_old_lease_expires(
     make_trio: Callable[..., Trio],
 ) -> None:
     """A dead leader is replaced at once, so its lease may still run: nobody may write meanwhile."""
@@ -609,7 +613,7 @@ def put_member(leader: Server, member: Member) -> None:
     leader.node.change_members(members, members.with_member(member))
 
 
-def test_state_that_is_saved_has_the_membership_of_its_index(
+def test_snapshot_omits_an_uncommitted_membership_change(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A change that is in progress may yet be rolled back."""
@@ -626,7 +630,7 @@ def test_state_that_is_saved_has_the_membership_of_its_index(
     assert saved.position.membership == founded
 
 
-def test_messages_of_an_old_term_are_not_believed(
+def test_snapshot_chunk_and_hash_report_of_an_old_term_are_ignored(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A deposed leader's state, or its word on another's, is no longer of use."""
@@ -656,7 +660,7 @@ def test_messages_of_an_old_term_are_not_believed(
     assert not secondary.status.trouble
 
 
-def test_change_of_members_when_they_are_others_meanwhile_then_it_is_not_made(
+def test_membership_change_based_on_a_stale_membership_is_refused(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Two operators at once: what the second had in mind was checked against other members."""
@@ -671,7 +675,7 @@ def test_change_of_members_when_they_are_others_meanwhile_then_it_is_not_made(
     assert len(leader.status.members) == 2
 
 
-def test_member_when_its_new_address_is_in_the_log_then_it_is_dialled_there(
+def test_member_is_dialled_at_its_new_address_once_that_is_in_the_log(
     make_trio: Callable[..., Trio],
 ) -> None:
     """It need not be heard first: the others may only reach it, not be reached."""
@@ -685,7 +689,7 @@ def test_member_when_its_new_address_is_in_the_log_then_it_is_dialled_there(
         there.accept()[0].close()  # TimeoutError if nobody dials
 
 
-def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_still_reached(
+def test_learner_stays_reachable_when_its_promotion_entry_has_a_stale_address(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The entry that promotes it repeats the old address, which is no news: it was found elsewhere."""
@@ -706,7 +710,7 @@ def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_s
     trio.await_applied(leader.set("k", "v"))
 
 
-def test_link_when_its_member_was_removed_then_ends(make_trio: Callable[..., Trio]) -> None:
+def test_peers_stop_dialling_a_removed_member(make_trio: Callable[..., Trio]) -> None:
     """Once it had the time to hear of it: a thread that dials for ever would be left each time."""
     others = set(threading.enumerate())
     trio = make_trio()

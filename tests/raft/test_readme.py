@@ -83,7 +83,7 @@ def counters(tmp_path: Path) -> Iterator[Counters]:
 
 @pytest.mark.cluster
 @pytest.mark.acceptance
-def test_readme_program_when_its_leaders_are_killed_then_it_counts_on(counters: Counters) -> None:
+def test_readme_counter_example_keeps_counting_when_leaders_are_killed(counters: Counters) -> None:
     """No count is lost or given twice, and a node that comes back has all of them."""
     first, *others = counters.ports
     for port in others:
@@ -105,7 +105,7 @@ def test_readme_program_when_its_leaders_are_killed_then_it_counts_on(counters: 
 
 
 @pytest.mark.slow
-def test_readme_test_passes() -> None:
+def test_readme_example_test_passes() -> None:
     names: dict[str, Any] = {}
     exec(COUNTER.partition("port, *others")[0] + USERS_TEST, names)
 
@@ -114,7 +114,7 @@ def test_readme_test_passes() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
-def test_readme_certificates_let_nodes_talk(
+def test_readme_openssl_commands_produce_working_peer_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (commands,) = re.findall(r"^```bash\n(openssl.*?)^```$", README, re.MULTILINE | re.DOTALL)
@@ -136,7 +136,7 @@ def test_readme_certificates_let_nodes_talk(
         assert "certificate" not in second.status().trouble
 
 
-def test_readme_command_that_comes_again_counts_once() -> None:
+def test_readme_deduplication_example_applies_a_repeated_command_once() -> None:
     names: dict[str, Any] = {"json": json}
     exec(ONCE, names)
     state = SimpleNamespace(value=0, last={})

@@ -115,14 +115,14 @@ def admit(replica: raft.Replica, address: str, voters: int) -> None:
     eventually(attempt, f"{address} votes")
 
 
-def test_public_names_are_found() -> None:
+def test_every_public_name_of_the_raft_package_can_be_imported() -> None:
     """They are imported when they are first used."""
     assert all(getattr(raft, name) is not None for name in raft.__all__)
     with pytest.raises(AttributeError, match="no attribute 'Cluster'"):
         raft.Cluster  # noqa: B018
 
 
-def test_errors_that_replica_names_are_public() -> None:
+def test_every_error_named_in_the_raft_docs_is_exported() -> None:
     """In its docstrings, and in the README."""
     texts = [Path(raft.__file__).with_name(name) for name in ("replica.py", "node.py", "README.md")]
     named = {name for text in texts for name in re.findall(r"\b[A-Z]\w+Error\b", text.read_text())}
@@ -130,7 +130,7 @@ def test_errors_that_replica_names_are_public() -> None:
     assert named - {*raft.__all__, *dir(builtins)} == set()
 
 
-def test_members_that_a_node_had_in_earlier_versions_are_there(factory: ReplicaFactory) -> None:
+def test_node_keeps_the_attributes_of_earlier_versions(factory: ReplicaFactory) -> None:
     node: Any = factory.bootstrapped()[0]._node
 
     assert all(hasattr(node, name) for name in raft.node._MOVED)
@@ -138,7 +138,7 @@ def test_members_that_a_node_had_in_earlier_versions_are_there(factory: ReplicaF
     assert not hasattr(node, "no_such_member")
 
 
-def test_node_when_it_was_bootstrapped_and_starts_again_then_it_goes_on_alone(
+def test_restarting_with_the_bootstrap_flag_keeps_the_existing_data(
     factory: ReplicaFactory,
 ) -> None:
     """Bootstrapping has no effect on a directory that belongs to a cluster."""
@@ -152,7 +152,7 @@ def test_node_when_it_was_bootstrapped_and_starts_again_then_it_goes_on_alone(
     assert again.read(lambda: words.all) == ["a", "b"]
 
 
-def test_start_when_the_port_is_taken_then_it_can_be_tried_again(factory: ReplicaFactory) -> None:
+def test_replica_start_can_be_retried_after_a_port_in_use_error(factory: ReplicaFactory) -> None:
     """The directory must not stay locked by a node that does not run."""
     host, _, port = factory.addresses[0].rpartition(":")
     with socket.create_server((host, int(port))), pytest.raises(AddressError, match="in use"):
@@ -163,7 +163,7 @@ def test_start_when_the_port_is_taken_then_it_can_be_tried_again(factory: Replic
     assert proposed(replica, "a") == 1
 
 
-def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
+def test_replica_start_that_runs_out_of_threads_leaves_none_running(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its other threads would find the log closed, and fail."""
@@ -183,7 +183,7 @@ def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
     assert proposed(replica, "a") == 1
 
 
-def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(
+def test_state_machine_exception_reaches_the_proposer_and_the_node_survives(
     factory: ReplicaFactory,
 ) -> None:
     """The node lives on: the same command would end all the others, too."""
@@ -197,7 +197,7 @@ def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(
     assert words.all == ["a", "b"]
 
 
-def test_call_from_within_a_read_is_refused_instead_of_waiting_for_itself(
+def test_replica_call_inside_a_read_callback_raises_instead_of_deadlocking(
     factory: ReplicaFactory,
 ) -> None:
     replica, _ = factory.bootstrapped()
@@ -213,7 +213,7 @@ def test_call_from_within_a_read_is_refused_instead_of_waiting_for_itself(
     ("saved", "error", "words"),
     [(b"0", NotImplementedError, "needs a method load"), ("0", TypeError, "has to return bytes")],
 )
-def test_state_that_could_not_be_saved_and_loaded_is_refused_at_the_start(
+def test_state_machine_with_broken_save_or_load_is_refused_at_startup(
     tmp_path: Path, saved: object, error: type[Exception], words: str
 ) -> None:
     faulty = type("Faulty", (raft.State,), {"save": lambda self: saved})
@@ -222,7 +222,7 @@ def test_state_that_could_not_be_saved_and_loaded_is_refused_at_the_start(
         raft.Replica(tmp_path, faulty(), "127.0.0.1:1")
 
 
-def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(
+def test_node_not_yet_in_a_cluster_tells_callers_to_use_add_member(
     factory: ReplicaFactory,
 ) -> None:
     """It waits, and bootstraps no cluster by itself."""
@@ -234,7 +234,7 @@ def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(
 
 
 @pytest.mark.slow
-def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(
+def test_new_member_gets_a_snapshot_when_the_log_is_compacted(
     factory: ReplicaFactory,
 ) -> None:
     """The state has all that the log has dropped, and travels as a whole."""
@@ -251,7 +251,7 @@ def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(
 
 
 @pytest.mark.slow
-def test_member_when_it_has_lost_its_directory_then_it_takes_its_own_place_again(
+def test_member_that_lost_its_data_directory_rejoins_under_a_new_id(
     factory: ReplicaFactory,
 ) -> None:
     """As a new member: the old one's votes and promises are forgotten."""
@@ -283,7 +283,7 @@ def _lives(replica: raft.Replica, address: str) -> bool:
 
 
 @pytest.mark.slow
-def test_saved_state_when_a_byte_of_it_is_wrong_then_it_is_refused(tmp_path: Path) -> None:
+def test_snapshot_file_with_any_corrupt_byte_is_refused(tmp_path: Path) -> None:
     """To go on from a damaged state would spread it."""
     machine = StateFile(tmp_path, Words())
     machine.begin_save(machine.position)()
@@ -297,7 +297,7 @@ def test_saved_state_when_a_byte_of_it_is_wrong_then_it_is_refused(tmp_path: Pat
             StateFile(tmp_path, Words())
 
 
-def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present_one_stays(
+def test_snapshot_received_on_a_full_disk_leaves_the_current_state_intact(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``finish`` may fail: the leader sends the state again. To fail in ``install`` ends the node."""
@@ -334,7 +334,9 @@ def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present
 
 
 @pytest.mark.parametrize("secret", ["other", ""])
-def test_node_with_another_secret_is_not_let_in(factory: ReplicaFactory, secret: str) -> None:
+def test_add_member_refuses_a_node_with_another_secret(
+    factory: ReplicaFactory, secret: str
+) -> None:
     first, _ = factory.bootstrapped(secret="ours")
     outsider, _ = factory.start(1, secret=secret)
 
@@ -345,7 +347,7 @@ def test_node_with_another_secret_is_not_let_in(factory: ReplicaFactory, secret:
     assert outsider.wait_for_leader(0.0) is None
 
 
-def test_node_of_another_cluster_is_not_let_in(factory: ReplicaFactory) -> None:
+def test_add_member_refuses_a_node_of_another_cluster(factory: ReplicaFactory) -> None:
     """Most likely it has lost its directory, and was started as at the very first time."""
     first, _ = factory.bootstrapped()
     factory.start(1, found=True)
@@ -358,7 +360,7 @@ def test_node_of_another_cluster_is_not_let_in(factory: ReplicaFactory) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("known", [(), (b"other",)])
-def test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret(
+def test_new_node_refuses_to_join_a_cluster_that_lacks_its_secret(
     factory: ReplicaFactory, known: tuple[bytes, ...]
 ) -> None:
     """It would belong to that cluster permanently, and its own could never admit it."""
@@ -377,7 +379,7 @@ def test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret(
 
 
 @pytest.mark.slow
-def test_secret_and_tls_are_turned_on_one_node_after_the_other(
+def test_secret_and_tls_can_be_enabled_by_rolling_restarts(
     factory: ReplicaFactory, tmp_path: Path
 ) -> None:
     """In two rounds, as the README says. Afterwards a node without a certificate is refused."""
@@ -416,7 +418,7 @@ def test_secret_and_tls_are_turned_on_one_node_after_the_other(
         ({"config": raft.NodeConfig(heartbeat_interval_s=9)}, ValueError, "heartbeat"),
     ],
 )
-def test_wrong_argument_is_refused_before_anything_is_written(
+def test_replica_rejects_invalid_arguments_before_writing_to_disk(
     tmp_path: Path, wrong: dict[str, Any], error: type[Exception], words: str
 ) -> None:
     with pytest.raises(error, match=words):
@@ -431,7 +433,7 @@ def test_wrong_argument_is_refused_before_anything_is_written(
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("where", ["log", "apply", "save"])
-def test_fault_ends_the_node_and_not_the_process(
+def test_fatal_error_stops_the_replica_but_not_the_process(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     """Its caller hears of it. Half a command is not saved, and the directory can be used again."""
@@ -467,7 +469,7 @@ def test_fault_ends_the_node_and_not_the_process(
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_fault_while_the_node_is_closed_leaves_no_thread(
+def test_fatal_error_during_replica_close_leaves_no_thread(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would wait for the command that is being applied."""
@@ -491,7 +493,7 @@ def test_fault_while_the_node_is_closed_leaves_no_thread(
     eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
 
 
-def test_saved_state_of_a_later_protocol_is_refused_with_its_number(
+def test_snapshot_of_a_newer_protocol_is_refused_with_its_version_number(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = StateFile(tmp_path, Words())

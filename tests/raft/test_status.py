@@ -20,7 +20,7 @@ def follower() -> RaftCore:
     return core
 
 
-def test_outage_when_a_leader_is_there_then_there_is_none() -> None:
+def test_status_reports_no_outage_while_a_leader_has_a_majority() -> None:
     """One that is gone costs the failure that is tolerated, and nothing else."""
     for core in (lead(), follower()):
         assert outage_reason(core, {}, core.log.commit_index) == ""
@@ -29,7 +29,7 @@ def test_outage_when_a_leader_is_there_then_there_is_none() -> None:
         assert failures_tolerated(core, {"c": REFUSED}) == 0
 
 
-def test_outage_when_two_of_three_are_gone_then_names_them_and_tolerates_nothing() -> None:
+def test_status_names_the_missing_voters_when_the_majority_is_lost() -> None:
     """The survivor used to say that all was well, and that one more might fail."""
     gone = {"b": REFUSED, "c": "timed out"}
     text = (
@@ -42,17 +42,17 @@ def test_outage_when_two_of_three_are_gone_then_names_them_and_tolerates_nothing
     assert failures_tolerated(lead(), gone) == 0
 
 
-def test_outage_when_no_leader_is_elected_yet_then_nothing_is_tolerated() -> None:
+def test_status_reports_an_outage_until_a_leader_is_elected() -> None:
     """All are there, and still nobody serves."""
     assert outage_reason(server(), {}, 0) == "no leader is known: one is yet to be elected"
     assert failures_tolerated(server(), {}) == 0
 
 
-def test_outage_when_this_node_never_heard_of_its_cluster_then_says_so() -> None:
+def test_status_says_when_no_leader_has_ever_contacted_the_node() -> None:
     assert outage_reason(server("d", ""), {}, 0) == "no leader has contacted this node yet"
 
 
-def test_outage_when_others_are_silent_though_connected_then_the_leader_says_so() -> None:
+def test_leader_status_reports_an_outage_when_connected_voters_are_silent() -> None:
     """Suspended processes keep their connections; a heartbeat tells."""
     core = lead()
     for _ in range(3 * core.config.heartbeat_ticks):
@@ -65,7 +65,7 @@ def test_outage_when_others_are_silent_though_connected_then_the_leader_says_so(
 
 
 @pytest.mark.parametrize("state", ["elected", "hands over", "applies"])
-def test_outage_when_a_leader_can_not_serve_yet_then_says_why(state: str) -> None:
+def test_status_explains_why_a_leader_cannot_serve_yet(state: str) -> None:
     """Its clients wait, or are held."""
     core = elect(server()) if state == "elected" else lead()
     applied_index = core.log.commit_index

@@ -70,7 +70,7 @@ def test_every_node_takes_commands_and_reads(cluster: Cluster[Counter]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["crash", "stop", "isolate"])
-def test_callers_at_other_nodes_do_not_notice_the_end_of_the_leader(end: str) -> None:
+def test_writes_through_followers_apply_exactly_once_across_a_leader_failure(end: str) -> None:
     """No error, no command lost, and none done twice."""
     # A call waits for twice the longest timeout, which has to do on a busy machine too.
     with Cluster(Counter, config=replace(QUICK, election_timeout_max_s=4.0)) as cluster:
@@ -91,7 +91,7 @@ def test_callers_at_other_nodes_do_not_notice_the_end_of_the_leader(end: str) ->
 
 
 @pytest.mark.slow
-def test_node_that_is_cut_off_answers_nothing_old(cluster: Cluster[Counter]) -> None:
+def test_partitioned_node_serves_no_stale_reads(cluster: Cluster[Counter]) -> None:
     old = cluster.leader()
     cluster.isolate(old)
     cluster.replicas[cluster.leader()].propose(b"1")
@@ -118,7 +118,9 @@ def test_state_survives_the_crash_of_all_nodes(cluster: Cluster[Counter]) -> Non
 
 
 @pytest.mark.slow
-def test_members_are_changed_at_any_node(patient_cluster: Cluster[Counter]) -> None:
+def test_members_can_be_added_and_removed_through_a_follower(
+    patient_cluster: Cluster[Counter],
+) -> None:
     """The leader's objections reach the one who asked."""
     cluster = patient_cluster
     follower = cluster.replicas[(cluster.leader() + 1) % 3]
@@ -140,7 +142,7 @@ def test_members_are_changed_at_any_node(patient_cluster: Cluster[Counter]) -> N
 
 
 @pytest.mark.slow
-def test_add_member_when_the_promotion_is_lost_on_its_way_then_it_waits_for_the_retry(
+def test_add_member_waits_until_the_new_node_learns_of_its_promotion(
     patient_cluster: Cluster[Counter], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Three of four voters commit the promotion, so the new one need not have heard of it."""
@@ -175,7 +177,7 @@ def test_leader_that_is_removed_hands_over(patient_cluster: Cluster[Counter]) ->
     assert patient_cluster.leader() != leader
 
 
-def test_node_that_never_ran_can_not_be_isolated(cluster: Cluster[Counter]) -> None:
+def test_isolating_a_node_that_never_ran_raises_an_error(cluster: Cluster[Counter]) -> None:
     """The test would pass without any partition."""
     with pytest.raises(ValueError, match="no node 3"):
         cluster.isolate(3)

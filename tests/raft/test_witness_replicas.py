@@ -68,7 +68,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
             hosts.crash(name)
 
 
-def test_write_that_only_the_witness_has_left_reaches_the_other_replica(hosts: Hosts) -> None:
+def test_write_that_survives_only_on_the_witness_reaches_the_other_replica(hosts: Hosts) -> None:
     hosts.crash("b")
     assert hosts.running["a"].propose(b"INCR n") == 1
     hosts.crash("a")
@@ -79,7 +79,7 @@ def test_write_that_only_the_witness_has_left_reaches_the_other_replica(hosts: H
         hosts.running["w"].propose(b"INCR n")
 
 
-def test_witness_that_was_down_for_long_gets_a_position_and_counts_again(
+def test_witness_rejoins_the_quorum_after_a_long_outage_without_receiving_data(
     hosts: Hosts, tmp_path: Path
 ) -> None:
     hosts.crash("w")
@@ -93,7 +93,7 @@ def test_witness_that_was_down_for_long_gets_a_position_and_counts_again(
     assert b"filler" not in (tmp_path / "w" / "state").read_bytes()
 
 
-def test_replica_that_lacks_more_than_the_witness_has_waits_for_the_other(hosts: Hosts) -> None:
+def test_replica_behind_the_witness_log_waits_for_the_other_replica_to_return(hosts: Hosts) -> None:
     hosts.crash("b")
     hosts.running["a"].propose(b"INCR n")
     hosts.outrun_log("a")
@@ -108,7 +108,7 @@ def test_replica_that_lacks_more_than_the_witness_has_waits_for_the_other(hosts:
     assert b.propose(b"INCR n") == 2
 
 
-def test_witness_keeps_its_newest_log_when_it_saves_its_position(hosts: Hosts) -> None:
+def test_witness_keeps_recent_log_entries_after_a_snapshot(hosts: Hosts) -> None:
     hosts.outrun_log("a")
     node = hosts.running["w"]._node
     assert node is not None
@@ -126,6 +126,6 @@ def test_second_witness_is_refused(hosts: Hosts) -> None:
         hosts.running["b"].add_member("w2:1")
 
 
-def test_witness_bootstraps_no_cluster(tmp_path: Path) -> None:
+def test_witness_cannot_bootstrap_a_cluster(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="can't bootstrap"):
         Replica(tmp_path, Keys(), "w:1", found=True, witness=True)

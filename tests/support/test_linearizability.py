@@ -119,19 +119,19 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_register_when_an_order_explains_all_answers_then_is_accepted(name: str) -> None:
+def test_register_checker_accepts_a_linearizable_history(name: str) -> None:
     assert check_register(GOOD[name]).outcome is Outcome.LINEARIZABLE
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_register_when_no_order_explains_the_answers_then_is_rejected(name: str) -> None:
+def test_register_checker_rejects_a_non_linearizable_history(name: str) -> None:
     verdict = check_register(BAD[name])
 
     assert verdict.outcome is Outcome.VIOLATION
     assert "impossible next" in verdict.reason
 
 
-def test_register_when_the_search_is_given_up_then_it_is_no_pass() -> None:
+def test_register_checker_reports_undecided_at_its_step_limit() -> None:
     verdict = check_register(GOOD["old or new while it is written"], steps_max=3)
 
     assert verdict.outcome is Outcome.UNDECIDED
@@ -238,7 +238,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 @pytest.mark.proof
 @settings(max_examples=600, deadline=None)
 @given(history=small_histories())
-def test_register_verdict_is_the_one_of_trying_every_order(history: list[Operation]) -> None:
+def test_register_checker_agrees_with_brute_force(history: list[Operation]) -> None:
     expected = Outcome.LINEARIZABLE if explained_by_some_order(history) else Outcome.VIOLATION
 
     assert check_register(history).outcome is expected
@@ -247,7 +247,7 @@ def test_register_verdict_is_the_one_of_trying_every_order(history: list[Operati
 # ---- Counters, banks ---------------------------------------------------------------------------
 
 
-def test_counter_when_counted_once_each_then_is_accepted() -> None:
+def test_counter_checker_accepts_increments_that_each_count_once() -> None:
     history = [
         read(0, 1, None),
         increment(1, 3, 2),
@@ -273,11 +273,13 @@ def test_counter_when_counted_once_each_then_is_accepted() -> None:
     ],
     ids=("one lost", "read too low", "twice", "too high", "back to 0", "back", "unknown twice"),
 )
-def test_counter_when_it_goes_wrong_then_is_rejected(history: list[Operation], text: str) -> None:
+def test_counter_checker_rejects_lost_or_duplicated_increments(
+    history: list[Operation], text: str
+) -> None:
     assert any(text in problem for problem in check_counter(history))
 
 
-def test_bank_when_money_appears_vanishes_or_is_owed_then_is_rejected() -> None:
+def test_bank_checker_rejects_a_wrong_total_or_a_negative_balance() -> None:
     assert check_bank([(5, 5), (0, 10)], total=10) == []
     assert len(check_bank([(5, 6)], total=10)) == 1
     assert len(check_bank([(4, 5)], total=10)) == 1

@@ -14,7 +14,9 @@ WITH_HOLES = [cell for cell in FULL if cell[0] != cell[1]]
 
 @pytest.mark.parametrize("cells", [FULL, WITH_HOLES], ids=["full", "with holes"])
 @pytest.mark.parametrize(("thin", "size", "count_max"), [(each_value, 1, 4), (all_pairs, 2, 16)])
-def test_few_cells_have_each_combination_of_values(cells, thin, size, count_max) -> None:
+def test_sampled_test_matrix_covers_every_value_or_pair_of_values(
+    cells, thin, size, count_max
+) -> None:
     parameters = thin(cells)
     in_ci = [each.values[0] for each in parameters if not each.marks]
 
@@ -25,7 +27,7 @@ def test_few_cells_have_each_combination_of_values(cells, thin, size, count_max)
         assert kept == wanted
 
 
-def test_cells_do_not_depend_on_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_pairs_sample_does_not_depend_on_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     before = all_pairs(FULL)
     monkeypatch.setenv(SEED_VARIABLE, "7")
 

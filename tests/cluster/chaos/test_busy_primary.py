@@ -47,7 +47,7 @@ def run_pipelines(connection: RespConnection) -> None:
             next(replies)
 
 
-def test_primary_when_only_busy_or_paused_with_all_others_then_the_term_stays() -> None:
+def test_busy_primary_or_a_pause_of_all_nodes_causes_no_election() -> None:
     """Clients of all nodes wait meanwhile, so the followers ping the primary all the time."""
     with Cluster() as cluster:
         primary, notes = cluster.primary(), Observations()

@@ -54,7 +54,7 @@ T = TypeVar("T")
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMOKE)
-def test_cluster_when_faults_are_injected_then_clients_see_one_store(name: str) -> None:
+def test_cluster_stays_linearizable_under_injected_faults(name: str) -> None:
     """There is an explanation for every answer, and no acknowledged write is lost."""
     (fault,) = (fault for fault in CLASSES if fault.name == name)
 
@@ -101,7 +101,7 @@ def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any)
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_store_that_loses_writes_does_not_pass() -> None:
+def test_chaos_run_fails_a_store_that_loses_writes() -> None:
     """A write that only the primary has is lost when the primary is cut off."""
     fault = FaultClass("cut off", (cut_off_primary,) * 6)
 
@@ -114,7 +114,7 @@ def test_store_that_loses_writes_does_not_pass() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_run_in_which_a_refusal_has_no_cause_does_not_pass() -> None:
+def test_chaos_run_fails_on_an_error_that_no_injected_fault_explains() -> None:
     """An error that nothing explains fails the run: no class of faults may take memory."""
 
     def fill_memory(stage: Stage) -> None:
@@ -147,7 +147,7 @@ NOBODY: Final = Address("127.0.0.1", 1)
 
 
 @pytest.mark.parametrize(("reply", "count"), [("5", 0), ("6", 0), ("4", 1), (None, 1)])
-def test_read_that_is_older_than_an_acknowledged_write_is_noticed(
+def test_chaos_checker_detects_a_stale_read(
     monkeypatch: pytest.MonkeyPatch, reply: Reply, count: int
 ) -> None:
     """While the workload runs, and in the end."""
@@ -167,7 +167,7 @@ def test_read_that_is_older_than_an_acknowledged_write_is_noticed(
     ("count", "queue", "problems_count"),
     [(2, [3], 0), (3, [3], 4), (1, [3], 4), (2, [], 1), (2, [2, 3], 1), (2, [3, 3], 1)],
 )
-def test_exactly_once_workload_notices_any_loss_or_duplicate(
+def test_chaos_checker_detects_a_lost_or_duplicated_exactly_once_write(
     count: int, queue: list[int], problems_count: int
 ) -> None:
     """Three tasks were pushed, and each other kind of request was answered twice."""
@@ -189,7 +189,7 @@ def test_exactly_once_workload_notices_any_loss_or_duplicate(
         ([3], [2, 1], [], "1 draws have no answer; lost are the tickets [2, 3]"),
     ],
 )
-def test_job_that_is_lost_or_comes_twice_is_noticed(
+def test_chaos_checker_detects_a_lost_or_duplicated_job(
     queue: list[int], done: list[int], tickets: list[int], problem: str
 ) -> None:
     """Three jobs were pushed, the first ticket was drawn, and one draw has no answer."""
@@ -214,7 +214,7 @@ def test_job_that_is_lost_or_comes_twice_is_noticed(
         ("Error: read ECONNRESET", False, (0, 1, 2), (False, False, True)),
     ],
 )
-def test_write_of_a_plain_client_when_done_too_often_or_not_then_it_is_noticed(
+def test_chaos_checker_detects_a_lost_or_duplicated_increment(
     error: str, is_reply: bool, done: Sequence[int], is_wrong: Sequence[bool]
 ) -> None:
     call = Call("127.0.0.1:1", "increment", "key", 0.0, 0.0, 0.1, error, is_reply)
@@ -240,7 +240,7 @@ def test_write_of_a_plain_client_when_done_too_often_or_not_then_it_is_noticed(
         ("", 0.1, True, False),
     ],
 )
-def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
+def test_chaos_checker_flags_a_client_error_from_a_reachable_node(
     error: str, after_s: float, was_reachable: bool, is_wrong: bool
 ) -> None:
     """The call itself took a tenth of a second: others had waited before it, or none."""
@@ -256,7 +256,7 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
     ("after_s", "had_bad_disk", "is_wrong"),
     [(0.1, False, True), (0.1, True, False), (STALLED_S, False, False)],
 )
-def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
+def test_chaos_checker_flags_a_loading_error_from_a_healthy_node(
     after_s: float, had_bad_disk: bool, is_wrong: bool
 ) -> None:
     cluster = SimpleNamespace(
@@ -282,7 +282,7 @@ def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
         ("failover", (1, 2.0, 2.1), True),  # no node acknowledges meanwhile
     ],
 )
-def test_task_when_done_twice_then_only_a_failure_of_its_first_node_explains_it(
+def test_chaos_checker_excuses_a_duplicate_task_only_if_its_first_node_failed(
     fault: str, first: tuple[int, float, float], *, is_wrong: bool
 ) -> None:
     cluster = SimpleNamespace(
@@ -315,7 +315,7 @@ def test_task_when_done_twice_then_only_a_failure_of_its_first_node_explains_it(
         ([3.0, 3.5], "reset", 1),
     ],
 )
-def test_tasks_when_lost_then_a_pop_that_failed_at_a_reset_explains_one(
+def test_chaos_checker_excuses_one_lost_task_per_pop_cut_by_a_connection_reset(
     resets_s: list[float], error: str, lost_count: int
 ) -> None:
     cluster = SimpleNamespace(full_addresses=[NOBODY], client_resets_s=lambda _: resets_s)
@@ -335,7 +335,9 @@ def nothing(stage: Stage) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_run_in_which_one_workload_did_nothing_is_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chaos_run_is_invalid_if_one_workload_sent_no_requests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Nobody looked for a stale read, however much the other workloads did."""
 
     def asleep(self: StaleReads, address: Address, is_readonly: bool) -> Callable[[], None]:
@@ -356,9 +358,7 @@ def test_run_in_which_one_workload_did_nothing_is_invalid(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("error", "verdict"), [(ZeroDivisionError, "FAILED"), (KeyboardInterrupt, "INVALID")]
 )
-def test_run_when_it_is_aborted_then_its_artifacts_are_kept(
-    error: type[BaseException], verdict: str
-) -> None:
+def test_aborted_chaos_run_keeps_its_artifacts(error: type[BaseException], verdict: str) -> None:
     """A mistake in the test may hide one in the store."""
 
     def broken(stage: Stage) -> None:
@@ -445,7 +445,7 @@ def one_node() -> Iterator[OneNodeNetwork]:
         yield OneNodeNetwork(stack)
 
 
-def test_network_when_frames_are_lost_then_whole_ones(one_node: OneNodeNetwork) -> None:
+def test_chaos_network_drops_only_whole_frames(one_node: OneNodeNetwork) -> None:
     caller, callee = one_node.link("a")
 
     one_node.network.change([("a", "b")], LinkConditions(lose=1.0))
@@ -458,7 +458,7 @@ def test_network_when_frames_are_lost_then_whole_ones(one_node: OneNodeNetwork) 
     assert recv_exactly(callee, 14) == frame_of(b"cut") * 2
 
 
-def test_network_when_large_packets_vanish_then_the_connection_stalls_until_it_heals(
+def test_chaos_network_stalls_a_connection_at_an_oversized_packet_until_healed(
     one_node: OneNodeNetwork,
 ) -> None:
     caller, callee = one_node.link("a")
@@ -474,7 +474,7 @@ def test_network_when_large_packets_vanish_then_the_connection_stalls_until_it_h
     assert recv_exactly(callee, len(large + small)) == large + small
 
 
-def test_network_when_connections_are_reset_then_both_ends_see_that(
+def test_chaos_network_resets_both_ends_of_a_connection(
     one_node: OneNodeNetwork,
 ) -> None:
     ends = one_node.dial(one_node.port), one_node.node.accept()
@@ -486,7 +486,7 @@ def test_network_when_connections_are_reset_then_both_ends_see_that(
             end.recv(1)
 
 
-def test_network_when_a_node_is_refused_then_only_clients_reach_it(
+def test_chaos_network_can_refuse_a_nodes_peers_while_its_clients_stay_connected(
     one_node: OneNodeNetwork,
 ) -> None:
     peers = one_node.link("a")
@@ -514,7 +514,7 @@ def test_network_when_a_node_is_refused_then_only_clients_reach_it(
     one_node.link("a")
 
 
-def test_network_when_the_node_is_gone_then_it_refuses_until_it_is_back(
+def test_chaos_network_refuses_connections_to_a_dead_node_until_it_restarts(
     one_node: OneNodeNetwork,
 ) -> None:
     """By that, a peer knows that the node's process has died."""

@@ -27,7 +27,7 @@ FAULTS: Final = [
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_primary_when_sick_then_it_is_replaced_early_and_clients_see_one_store(
+def test_early_failover_replaces_an_unhealthy_primary_and_stays_linearizable(
     fault: FaultClass,
 ) -> None:
     # How long clients wait is judged by `make chaos`, which has the machine for itself.
@@ -37,7 +37,7 @@ def test_primary_when_sick_then_it_is_replaced_early_and_clients_see_one_store(
 
 
 @pytest.mark.exhaustive
-def test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_early(
+def test_early_failover_replaces_a_silent_primary_although_one_voter_is_outdated(
     tmp_path: Path,
 ) -> None:
     """The older node leads first. It answers no pings, so the election timeout replaces it."""
@@ -56,7 +56,7 @@ def test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_e
     assert result.verdict == "passed", result.report
 
 
-def test_run_when_early_failover_is_off_then_it_does_not_pass(
+def test_early_failover_chaos_run_fails_if_early_failover_is_disabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runner, "LONGER_MAX", 0)

@@ -87,7 +87,7 @@ def longest_phase(report):
     return max(("queue", "disk", "majority", "apply"), key=lambda p: report["writes"][f"{p}_ms"])
 
 
-def test_top_when_a_disk_is_slow_then_it_names_the_node(stage):
+def test_top_report_names_the_node_with_a_slow_disk(stage):
     cluster = stage.cluster
     victim = cluster.secondaries()[0]
     write = sender(cluster, cluster.primary(), "SET", "k", "v")
@@ -100,7 +100,7 @@ def test_top_when_a_disk_is_slow_then_it_names_the_node(stage):
 
 
 @pytest.mark.parametrize("through", ["primary", "secondary"])
-def test_top_when_the_links_are_slow_then_writes_wait_for_the_majority(stage, through):
+def test_top_report_blames_slow_links_for_writes_that_wait_for_the_majority(stage, through):
     cluster = stage.cluster
     primary = cluster.primary()
     links = stage.both_ways([primary], cluster.node_ids)
@@ -115,7 +115,7 @@ def test_top_when_the_links_are_slow_then_writes_wait_for_the_majority(stage, th
 
 
 @simulated
-def test_top_when_the_faults_are_over_then_it_says_nothing():
+def test_top_report_names_no_bottleneck_after_the_faults_end():
     """It is simulated, because on a busy machine there is always something slow to name."""
     cluster = Cluster.found()
     primary, slow = cluster.primary(), cluster.secondaries()[0]
@@ -136,7 +136,7 @@ def test_top_when_the_faults_are_over_then_it_says_nothing():
     assert [node["node_id"] for node in reports()[0]["nodes"]] == ["node1", "node2", "node3"]
 
 
-def test_top_when_a_script_is_long_then_it_names_the_script_and_its_client(stage, capsys):
+def test_top_report_names_a_slow_script_and_its_client(stage, capsys):
     cluster = stage.cluster
     secondary = cluster.secondaries()[0]
 
@@ -162,7 +162,7 @@ def test_top_when_a_script_is_long_then_it_names_the_script_and_its_client(stage
     assert max(map(len, shown.splitlines())) <= 80
 
 
-def test_top_when_a_reply_is_huge_then_it_names_the_key(stage):
+def test_top_report_names_the_key_of_a_huge_reply(stage):
     cluster = stage.cluster
     sender(cluster, cluster.primary(), "SET", "piece", "x" * (1 << 20))()
     read = sender(cluster, cluster.secondaries()[0], "MGET", *["piece"] * 40)
@@ -172,7 +172,7 @@ def test_top_when_a_reply_is_huge_then_it_names_the_key(stage):
     assert report["cause"]["section"] == "A large reply"
 
 
-def test_top_and_memory_when_a_node_is_dead_then_they_say_that_it_is_missing(stage):
+def test_top_and_memory_reports_list_a_dead_node_as_missing(stage):
     cluster = stage.cluster
     primary, victim = cluster.primary(), cluster.secondaries()[0]
     cluster.kill(victim)
@@ -183,7 +183,7 @@ def test_top_and_memory_when_a_node_is_dead_then_they_say_that_it_is_missing(sta
     cluster.heal()
 
 
-def test_top_when_a_node_hangs_then_the_others_report_without_it(stage):
+def test_top_report_lists_a_hung_node_as_missing(stage):
     cluster = stage.cluster
     victim = cluster.secondaries()[0]
     cluster.suspend(victim)

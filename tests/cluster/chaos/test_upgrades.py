@@ -62,9 +62,7 @@ def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("version", sampled(["0.4.0", *[*RELEASED][4:]]))
-def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_node_serves(
-    tmp_path: Path, version: str
-) -> None:
+def test_rolling_upgrade_under_load_loses_no_write(tmp_path: Path, version: str) -> None:
     """Until all members support forwarding, secondaries redirect clients to the primary."""
     older = older_program(tmp_path, version)
     network = Network(SEED)
@@ -108,7 +106,7 @@ def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_no
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_witness_when_started_before_the_upgrade_then_it_waits_and_later_replaces_a_full_node(
+def test_witness_started_before_an_upgrade_waits_and_can_then_replace_a_data_node(
     tmp_path: Path,
 ) -> None:
     """Afterwards each of the three dies in turn. Writes go on, and none is lost."""

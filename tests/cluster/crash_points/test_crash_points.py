@@ -200,7 +200,7 @@ def alone() -> Iterator[SingleNode]:
 
 
 @pytest.mark.parametrize("point", [*SAVE, *CUT, *SEGMENT, *APPEND, *VOTE])
-def test_node_alone_when_it_dies_at_a_step_then_every_acknowledged_write_is_there(
+def test_single_node_keeps_acknowledged_writes_at_every_crash_point(
     alone: SingleNode, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """While it saves its state, cuts its log, begins a segment of it, appends, or votes."""
@@ -234,7 +234,7 @@ def trio() -> Iterator[Cluster]:
     ("role", "point"),
     [*(("SECONDARY", point) for point in FOLLOW), *(("PRIMARY", point) for point in LEAD)],
 )
-def test_node_of_three_when_it_dies_at_a_step_then_all_have_what_was_answered(
+def test_three_node_cluster_keeps_acknowledged_writes_at_every_crash_point(
     trio: Cluster, monkeypatch: pytest.MonkeyPatch, role: str, point: str
 ) -> None:
     """A write that a primary had not answered when it died is there as a whole or not at all."""
@@ -286,7 +286,7 @@ def backup(alone: SingleNode, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("point", RESTORE)
-def test_restore_when_it_dies_at_a_step_then_the_same_command_goes_on(
+def test_restore_that_crashed_finishes_when_the_same_command_is_rerun(
     backup: Path, alone: SingleNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """A directory that is only half restored does no harm."""
@@ -327,7 +327,7 @@ def is_primary(address: tuple[str, int]) -> bool:
 # ---- The harness -------------------------------------------------------------------------------
 
 
-def test_point_when_it_does_not_exist_then_the_server_does_not_start() -> None:
+def test_server_refuses_to_start_with_an_unknown_crash_point() -> None:
     """Nothing would die, and the test would pass."""
     env = {**os.environ, VARIABLE: "save-comitted"}
 
@@ -339,7 +339,7 @@ def test_point_when_it_does_not_exist_then_the_server_does_not_start() -> None:
     assert b"there is no step 'save-comitted'" in process.stderr
 
 
-def test_points_when_state_db_gets_a_new_step_then_a_test_dies_there() -> None:
+def test_every_crash_point_in_the_persistence_code_has_a_test() -> None:
     """The lists above have every step of ``kvstore/persistence/`` that is not tested elsewhere."""
     steps = {point for point in points() if "-" in point and " " not in point}
 
@@ -349,6 +349,6 @@ def test_points_when_state_db_gets_a_new_step_then_a_test_dies_there() -> None:
     assert steps - LISTED == elsewhere
 
 
-def test_points_when_listed_then_they_exist() -> None:
+def test_every_crash_point_that_the_tests_list_exists() -> None:
     """So a misspelt step is noticed even if only `make crash-points` would take it."""
     assert {point.rstrip(" 0123456789") for point in LISTED} <= points()

@@ -85,7 +85,7 @@ def trio_with_small_disk() -> Iterator[tuple[Cluster, str]]:
                 cluster.kill_if_running(node_id)
 
 
-def test_secondary_when_its_disk_is_full_then_it_waits_and_resumes_when_space_is_free() -> None:
+def test_secondary_with_a_full_disk_catches_up_once_space_is_freed() -> None:
     """It says why, the others go on meanwhile, and nobody has to restart it."""
     with trio_with_small_disk() as (cluster, victim):
         process = cluster.process(victim)
@@ -111,7 +111,7 @@ def test_secondary_when_its_disk_is_full_then_it_waits_and_resumes_when_space_is
         assert "the disk can be written to again" in log_of(cluster, victim)
 
 
-def test_pause_can_be_ended_at_any_node_when_all_disks_are_too_full_for_other_writes() -> None:
+def test_client_unpause_works_at_any_node_while_all_disks_are_full() -> None:
     """Otherwise reads would stay paused until space is freed."""
     with Cluster(*SHORT_TIMERS, "--max-log", "1MiB") as cluster, ExitStack() as stack:
         for node_id in cluster.node_ids:
@@ -146,7 +146,7 @@ def test_pause_can_be_ended_at_any_node_when_all_disks_are_too_full_for_other_wr
 
 
 @only_with_every_point
-def test_start_when_the_file_system_is_read_only_then_it_says_so_and_exits_with_1() -> None:
+def test_node_refuses_to_start_on_a_read_only_file_system() -> None:
     """The message names the directory. Status 1 means that another start may help later."""
     with trio_with_small_disk() as (cluster, victim):
         directory = cluster.node(victim).directory
@@ -166,7 +166,7 @@ def test_start_when_the_file_system_is_read_only_then_it_says_so_and_exits_with_
 # ---- A disk that fails ---------------------------------------------------------------------------
 
 
-def test_disk_when_a_sync_fails_then_the_node_exits_and_names_the_disk(
+def test_node_exits_and_names_the_disk_after_a_failed_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log has no traceback. After a restart, every answered write is there."""
@@ -193,7 +193,7 @@ def test_disk_when_a_sync_fails_then_the_node_exits_and_names_the_disk(
 # ---- Memory ------------------------------------------------------------------------------------
 
 
-def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_back() -> None:
+def test_node_warns_near_maxmemory_and_refuses_writes_above_it_until_keys_are_deleted() -> None:
     """``status`` warns from 80 % on. Above the limit writes are refused, until keys are deleted."""
     with Cluster(*SHORT_TIMERS, "--max-memory", "1mb", nodes=1) as cluster:
         written = 0

@@ -167,9 +167,7 @@ def await_recovery(cluster: Cluster) -> object:
         for cell in itertools.product(CASES, (1, 3))
     ],
 )
-def test_disk_when_data_has_filled_it_then_deleting_the_data_frees_it(
-    name: str, nodes: int
-) -> None:
+def test_deleting_keys_frees_a_full_disk(name: str, nodes: int) -> None:
     """No deletion is refused, a good part of the disk can be filled again, and all that is saved."""
     case = CASES[name]
     with cluster_on_small_disks(nodes) as cluster, cluster.resp(cluster.node_ids[-1]) as connection:
@@ -187,7 +185,7 @@ def test_disk_when_data_has_filled_it_then_deleting_the_data_frees_it(
 
 
 @pytest.mark.parametrize("source", ["", "k0"], ids=["SET", "COPY"])
-def test_secondary_when_it_gets_a_deletion_together_with_the_next_writes_then_it_recovers(
+def test_secondary_with_a_full_disk_catches_up_on_a_deletion_followed_by_new_writes(
     source: str,
 ) -> None:
     """Its disk has no space to save both at once. The others have saved between them."""

@@ -34,7 +34,7 @@ def losing_entries(node: Node):
 
 
 @simulated
-def test_node_while_it_loads_a_snapshot_then_it_is_neither_empty_nor_open_nor_silent() -> None:
+def test_node_loading_a_snapshot_refuses_reads_but_keeps_its_acls_and_clients() -> None:
     """Its clients were there before, and go on afterwards."""
     is_loading, may_load = threading.Event(), threading.Event()
 

@@ -205,7 +205,7 @@ def holders(
     return count
 
 
-def test_power_when_all_nodes_lose_it_then_every_acknowledged_write_is_there(
+def test_acknowledged_writes_survive_a_power_loss_of_all_nodes(
     environment: Path, tmp_path: Path
 ) -> None:
     """Under load, while they save their states.
@@ -237,7 +237,7 @@ def test_power_when_all_nodes_lose_it_then_every_acknowledged_write_is_there(
 
 
 @pytest.mark.parametrize("point", [*SAVE, *CUT, *SEGMENT, *APPEND] if EVERY_POINT else CUT)
-def test_disk_when_power_is_lost_at_a_step_then_every_acknowledged_write_is_there(
+def test_single_node_keeps_acknowledged_writes_after_power_loss_at_any_crash_point(
     environment: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """A node that is alone loses power between two things that it does to its disk."""
@@ -271,7 +271,7 @@ def _read(store: KeyValueStore, *args: str) -> Reply:
 
 
 @pytest.mark.parametrize("point", INSTALL)
-def test_disk_when_power_is_lost_while_a_state_is_installed_then_the_node_starts(
+def test_node_recovers_from_a_power_loss_while_installing_a_snapshot(
     environment: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """It has the old state or the received one, and a log that fits, and catches up."""
@@ -309,7 +309,7 @@ def test_disk_when_power_is_lost_while_a_state_is_installed_then_the_node_starts
             writes.check(connection.ask)
 
 
-def test_disks_when_nothing_is_synced_then_the_loss_is_seen(
+def test_simulated_power_loss_loses_acknowledged_writes_without_fsync(
     environment: Path, tmp_path: Path
 ) -> None:
     """With ``--fsync no``, acknowledged writes are lost. The test must see that."""

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_login_when_the_restarted_node_does_not_know_the_user_yet_then_it_holds() -> None:
+def test_proxy_keeps_a_client_logged_in_while_a_restarted_node_lacks_its_user() -> None:
     with simulated_cluster() as cluster:
         node = cluster.nodes[1]
         proxy = Proxy(node)
@@ -32,7 +32,7 @@ def test_login_when_the_restarted_node_does_not_know_the_user_yet_then_it_holds(
 
 
 @simulated
-def test_read_of_new_entries_when_one_is_added_before_the_move_then_it_is_not_skipped() -> None:
+def test_blocked_xread_misses_no_entry_added_before_the_proxy_reconnects() -> None:
     def is_blocked() -> bool:
         return any(node.info("clients")["blocked_clients"] == "1" for node in cluster.serving)
 

@@ -96,7 +96,9 @@ def test_key_is_evicted_unless_writes_are_stopped(store: Store, column: str) -> 
 
 
 @pytest.mark.parametrize("column", LIMITS)
-def test_pop_that_was_not_acknowledged_is_requeued(store: Store, column: str) -> None:
+def test_unacknowledged_blpop_element_is_requeued_under_any_resource_limit(
+    store: Store, column: str
+) -> None:
     """The element was accepted once, so full memory does not keep it out (G12)."""
     store.reset(["RPUSH", "list", "job"])
     with InBatch(store) as client:

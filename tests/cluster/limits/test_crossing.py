@@ -62,7 +62,7 @@ def free_memory(store: Store, free_bytes: int) -> Iterator[None]:
 
 @each_case
 @each_position
-def test_request_when_max_memory_is_crossed_at_a_command_then_it_is_done_whole(
+def test_script_or_transaction_that_crosses_maxmemory_midway_completes(
     store: Store, form: str, path: type[Alone], position: int
 ) -> None:
     row = growing(form, SMALL_BYTES)
@@ -77,7 +77,7 @@ def test_request_when_max_memory_is_crossed_at_a_command_then_it_is_done_whole(
 
 @each_case
 @each_position
-def test_request_when_the_ceiling_is_crossed_at_a_command_then_it_is_refused_whole(
+def test_script_or_transaction_that_crosses_the_hard_memory_limit_has_no_effect(
     store: Store, form: str, path: type[Alone], position: int
 ) -> None:
     """``pcall`` can't catch that. A script with ``allow-oom`` is exempt, and done whole."""
@@ -98,7 +98,7 @@ def test_request_when_the_ceiling_is_crossed_at_a_command_then_it_is_refused_who
 
 
 @each_case
-def test_request_when_it_stays_below_the_ceiling_then_it_is_done_whole(
+def test_script_or_transaction_below_the_hard_memory_limit_completes(
     store: Store, form: str, path: type[Alone]
 ) -> None:
     size_bytes = MARGIN_BYTES // (COMMANDS_COUNT + 2)
@@ -111,7 +111,7 @@ def test_request_when_it_stays_below_the_ceiling_then_it_is_done_whole(
 
 
 @pytest.mark.parametrize("form", ["MULTI", "EVAL", "EVAL pcall", "MULTI command EVAL"])
-def test_request_when_it_frees_memory_first_then_it_may_use_that(store: Store, form: str) -> None:
+def test_script_or_transaction_may_reuse_the_memory_that_it_frees(store: Store, form: str) -> None:
     """The new value alone is larger than the margin."""
     size_bytes = MARGIN_BYTES + 2 * LIMIT_BYTES
     row = FORMS[form](form, split(f"DEL large; SETRANGE new {size_bytes - 1} x; DEL string"))
@@ -133,7 +133,7 @@ def test_request_when_it_frees_memory_first_then_it_may_use_that(store: Store, f
         ("RPUSH", "COPY source new"),
     ],
 )
-def test_command_when_its_result_is_a_fifth_of_the_margin_then_it_is_done(
+def test_command_succeeds_if_its_result_takes_a_fifth_of_the_margin_over_maxmemory(
     store: Store, add: str, command: str
 ) -> None:
     store.reset()
@@ -152,7 +152,7 @@ def test_command_when_its_result_is_a_fifth_of_the_margin_then_it_is_done(
     ("column", "size_bytes"),
     [(NOEVICTION, 1), (DISK_LOW, 1), ("ceiling", 2 * MARGIN_BYTES)],
 )
-def test_write_in_a_session_when_it_is_refused_then_its_serial_is_not_used_up(
+def test_refused_session_write_can_be_retried_with_the_same_sequence_number(
     store: Store, column: str, size_bytes: int
 ) -> None:
     store.reset()
@@ -165,7 +165,7 @@ def test_write_in_a_session_when_it_is_refused_then_its_serial_is_not_used_up(
 
 
 @pytest.mark.parametrize("form", ["MULTI", "EVAL"])
-def test_request_when_the_disk_fills_before_the_alarm_then_it_is_done_whole_once_space_is_free(
+def test_script_or_transaction_caught_by_a_full_disk_completes_once_space_is_free(
     store: Store, form: str
 ) -> None:
     """Its entry is in the log's queue already, so it can't be refused any more."""

@@ -56,7 +56,7 @@ def test_publish_does_not_overtake_the_message_of_an_earlier_script(store, paddi
 
 
 @pytest.mark.parametrize("size_bytes", [100_000, 2 * MESSAGE_BYTES_MAX])
-def test_script_that_only_reads_gets_its_long_reply_while_the_disk_is_full(store, size_bytes):
+def test_read_only_script_at_a_secondary_returns_a_long_reply_on_a_full_disk(store, size_bytes):
     store.reset(["SET", "long", "x" * size_bytes])
     client = store.nodes[1].connect()
     store.set_free_disk_bytes(0)

@@ -117,7 +117,7 @@ REMEDIES: Final[Mapping[str, Callable[[Client, Store], None]]] = {
         if not (is_crowded and column == MAX_CLIENTS)
     ],
 )
-def test_operator_connects_sees_the_limit_and_ends_it(
+def test_operator_can_connect_diagnose_and_lift_any_resource_limit(
     store: Store, column: str, is_crowded: bool
 ) -> None:
     """Also if the clients that wait have taken all connections."""
@@ -143,7 +143,7 @@ def test_operator_connects_sees_the_limit_and_ends_it(
 
 
 @pytest.mark.parametrize("is_logged_in", [False, True])
-def test_new_client_when_max_clients_is_reached_then_it_is_refused_and_changes_nothing(
+def test_client_beyond_maxclients_is_refused_and_writes_nothing(
     store: Store, is_logged_in: bool
 ) -> None:
     with COLUMNS[MAX_CLIENTS](store):

@@ -121,7 +121,7 @@ def check_refused_whole(store: Store, limit: Limit, code: str) -> None:
         for name in LIMITS | REPLY_LIMITS
     ],
 )
-def test_script_that_meets_a_limit_has_no_effect(store: Store, name: str) -> None:
+def test_script_that_exceeds_a_limit_has_no_effect(store: Store, name: str) -> None:
     limit = (LIMITS | REPLY_LIMITS)[name]
 
     check_refused_whole(store, limit, limit.code)
@@ -150,7 +150,7 @@ def test_script_whose_worker_crashes_has_no_effect(store: Store) -> None:
 
 
 @pytest.mark.parametrize("code", OWN_ERRORS)
-def test_script_that_fails_by_itself_keeps_its_writes(store: Store, code: str) -> None:
+def test_script_that_raises_its_own_error_keeps_its_earlier_writes(store: Store, code: str) -> None:
     reset(store)
 
     assert isinstance(store.operator.ask("EVAL", _POP + code, "0"), KVError)
@@ -165,7 +165,7 @@ def test_script_that_only_reads_can_catch_the_error_of_a_limit(store: Store) -> 
 
 @pytest.mark.parametrize("node", [0, 1], ids=["primary", "secondary"])
 @pytest.mark.parametrize("path", [Alone, InBatch])
-def test_limit_refuses_a_transaction_or_function_whole_and_spares_the_pipeline(
+def test_script_limit_aborts_a_transaction_or_function_but_not_the_rest_of_the_pipeline(
     cluster: Store, path: type[Alone], node: int
 ) -> None:
     code = LIMITS["depth of calls"].code
@@ -183,7 +183,7 @@ def test_limit_refuses_a_transaction_or_function_whole_and_spares_the_pipeline(
     assert cluster.operator.call("LLEN", "jobs") == 2
 
 
-def test_full_disk_lets_a_secondary_answer_a_script_that_only_reads(cluster: Store) -> None:
+def test_secondary_answers_a_read_only_evalsha_while_the_disk_is_full(cluster: Store) -> None:
     """Its reply is too long for a message from the primary, so it would need the log."""
     value = b"x" * (2 * OUTCOME_BYTES_MAX)
     cluster.reset(["SET", "long", value])

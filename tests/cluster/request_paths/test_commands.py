@@ -87,7 +87,7 @@ def alone(nodes: Nodes) -> Outcome:
         return play(nodes, request_path)
 
 
-def test_each_command_is_answered_and_counted_as_alone(
+def test_each_command_has_the_same_reply_and_statistics_on_every_request_path(
     nodes: Nodes, request_path: BasicPath, alone: Outcome
 ) -> None:
     found = play(nodes, request_path)

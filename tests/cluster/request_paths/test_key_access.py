@@ -136,5 +136,5 @@ def failures(simulator: Simulator):  # noqa: F811
 
 
 @pytest.mark.parametrize(("rule", "path"), [(r, path) for r in RULES for path in paths_for(r)])
-def test_key_access_is_tracked_on_this_path(failures, rule: str, path: str) -> None:
+def test_lru_and_lfu_track_key_access_on_every_request_path(failures, rule: str, path: str) -> None:
     report(failures(rule)[path])

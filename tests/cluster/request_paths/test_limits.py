@@ -12,7 +12,7 @@ from tests.cluster.request_paths.paths import BasicPath, Function
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
-def test_write_when_memory_has_run_out_then_nothing_is_written(
+def test_write_that_adds_data_is_refused_above_maxmemory(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Redis refuses an EXEC too, if its commands were queued before. A move adds nothing, so it passes."""
@@ -26,7 +26,7 @@ def test_write_when_memory_has_run_out_then_nothing_is_written(
     assert bool(nodes.exists(key)) == is_move
 
 
-def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
+def test_reads_and_deletions_succeed_above_maxmemory_except_in_functions(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Also as the first requests of a client. A function needs ``allow-oom``, as in Redis."""
@@ -45,7 +45,7 @@ def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
         assert not isinstance(read, KVError)
 
 
-def test_short_write_that_creates_more_than_fits_is_refused(
+def test_setbit_that_would_allocate_beyond_maxmemory_is_refused(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()
@@ -54,7 +54,7 @@ def test_short_write_that_creates_more_than_fits_is_refused(
     assert not nodes.exists(key)
 
 
-def test_short_writes_that_together_create_more_than_fits_then_the_last_are_refused(
+def test_later_setranges_of_a_batch_are_refused_once_earlier_ones_fill_maxmemory(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Each would fit beside the data that was there when it arrived."""
@@ -80,7 +80,7 @@ def test_request_that_is_too_large_is_refused(nodes: Nodes, request_path: BasicP
 
 
 @pytest.mark.parametrize(("mode", "what"), [("WRITE", "write"), ("WRITE", "read"), ("ALL", "read")])
-def test_request_when_clients_are_paused_then_it_waits(
+def test_client_pause_holds_requests_on_every_request_path(
     nodes: Nodes, request_path: BasicPath, mode: str, what: str
 ) -> None:
     key = fresh()
@@ -100,7 +100,7 @@ def test_request_when_clients_are_paused_then_it_waits(
     assert not isinstance(request_path.reply(), KVError)
 
 
-def test_key_that_is_read_on_this_path_is_not_evicted(
+def test_lru_eviction_spares_a_key_recently_read_on_any_request_path(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Eviction tells accesses apart by their times, and learns of them a moment later."""

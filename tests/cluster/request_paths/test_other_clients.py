@@ -15,7 +15,7 @@ from tests.support.processes.cluster import LineConnection
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
-def test_write_is_read_at_another_node_at_once_and_the_other_way_round(
+def test_write_at_one_node_is_visible_at_another_at_once(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     other = next(node_id for node_id in nodes.node_ids if node_id != request_path.node_id)
@@ -30,7 +30,7 @@ def test_write_is_read_at_another_node_at_once_and_the_other_way_round(
 
 
 @pytest.mark.about_command("SELECT 3")
-def test_request_is_done_in_the_database_that_was_chosen(nodes: Nodes, open_path: OpenPath) -> None:
+def test_request_runs_in_the_selected_database(nodes: Nodes, open_path: OpenPath) -> None:
     request_path, key = open_path(database=3), fresh()
     request_path.write(key)
 
@@ -38,7 +38,7 @@ def test_request_is_done_in_the_database_that_was_chosen(nodes: Nodes, open_path
     assert request_path.read(fresh())
 
 
-def test_write_is_shown_to_who_monitors_the_node(nodes: Nodes, request_path: BasicPath) -> None:
+def test_monitor_shows_a_write_exactly_once(nodes: Nodes, request_path: BasicPath) -> None:
     key, mark = fresh(), fresh("mark")
     with Listener(nodes, request_path.node_id) as monitor:
         monitor.ask("MONITOR")
@@ -84,7 +84,7 @@ def test_write_is_in_the_change_feed_of_each_node(nodes: Nodes, request_path: Ba
             assert changes == [key, mark]
 
 
-def test_write_ends_transactions_that_watch_the_key_at_each_node(
+def test_write_aborts_transactions_that_watch_its_key_at_any_node(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()
@@ -110,7 +110,9 @@ def follow_invalidations(listener: Listener) -> str:
     return str(client_id)
 
 
-def test_write_invalidates_caches_at_each_node(nodes: Nodes, request_path: BasicPath) -> None:
+def test_write_invalidates_client_side_caches_at_each_node(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     key, mark = fresh(), fresh("mark")
     with ExitStack() as stack:
         listeners = [stack.enter_context(Listener(nodes, node_id)) for node_id in nodes.node_ids]
@@ -127,7 +129,7 @@ def test_write_invalidates_caches_at_each_node(nodes: Nodes, request_path: Basic
 
 @pytest.mark.parametrize("is_near", [True, False])
 @pytest.mark.about_command("CLIENT TRACKING ON")
-def test_cache_is_invalidated_when_what_was_read_on_this_path_changes(
+def test_client_tracking_invalidates_a_key_read_on_any_request_path(
     nodes: Nodes, request_path: BasicPath, is_near: bool
 ) -> None:
     """Its second connection may be to the same node, or to another one."""
@@ -146,7 +148,7 @@ def test_cache_is_invalidated_when_what_was_read_on_this_path_changes(
 
 
 @pytest.mark.about_command("CLIENT TRACKING ON")
-def test_cache_with_noloop_is_notified_of_no_write_of_its_own_but_those_of_scripts(
+def test_client_tracking_noloop_skips_own_writes_except_those_of_scripts(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Redis leaves out those of scripts too. docs/COMMANDS.md names this difference."""
@@ -167,7 +169,7 @@ def test_cache_with_noloop_is_notified_of_no_write_of_its_own_but_those_of_scrip
 @pytest.mark.parametrize(
     ("kind", "line"), [(kind, line) for kind in dict(REQUEST_PATHS) for line in kind.lacks]
 )
-def test_command_that_a_path_lacks_is_refused_by_its_name(
+def test_command_unsupported_on_a_request_path_gets_an_error_that_names_it(
     nodes: Nodes, kind: type[BasicPath], line: str
 ) -> None:
     args = line.split()
@@ -179,7 +181,7 @@ def test_command_that_a_path_lacks_is_refused_by_its_name(
 
 
 @pytest.mark.about_command("CLIENT REPLY OFF")
-def test_request_when_replies_are_off_then_it_is_done_in_silence(
+def test_write_after_client_reply_off_runs_without_a_reply(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()
@@ -192,7 +194,9 @@ def test_request_when_replies_are_off_then_it_is_done_in_silence(
 
 
 @pytest.mark.about_command("WAIT 2 10")
-def test_wait_counts_the_nodes_that_have_the_write(nodes: Nodes, request_path: BasicPath) -> None:
+def test_wait_command_counts_the_replicas_that_have_the_write(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     key = fresh()
     request_path.feed(key)
     third = nodes.cluster.others(nodes.primary, nodes.secondary)[0]

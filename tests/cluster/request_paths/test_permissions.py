@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 SAMPLE_EVERY = 1  # CI tries these rules on every path: see conftest.py
 
 
-def test_key_that_is_not_the_users_is_neither_written_nor_read(
+def test_user_cannot_read_or_write_a_key_outside_its_acl_patterns(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
     request_path = open_path(user=nodes.new_user())
@@ -27,7 +27,7 @@ def test_key_that_is_not_the_users_is_neither_written_nor_read(
     assert not isinstance(request_path.write(fresh()), KVError)
 
 
-def test_key_that_the_user_may_only_read_is_read_but_not_by_a_script(
+def test_read_only_acl_pattern_allows_a_direct_read_but_not_a_script(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
     """Who names a key for a script needs the right to write it, as in Redis."""
@@ -37,7 +37,7 @@ def test_key_that_the_user_may_only_read_is_read_but_not_by_a_script(
     assert isinstance(request_path.read(key), KVError) == isinstance(request_path, Script)
 
 
-def test_key_that_the_user_may_only_read_is_not_written(nodes: Nodes, open_path: OpenPath) -> None:
+def test_read_only_acl_pattern_forbids_writes(nodes: Nodes, open_path: OpenPath) -> None:
     request_path = open_path(user=nodes.new_user("%R~shown:*"))
     key = fresh("shown")
     request_path.feed(key)
@@ -46,7 +46,7 @@ def test_key_that_the_user_may_only_read_is_not_written(nodes: Nodes, open_path:
     assert not nodes.exists(key)
 
 
-def test_command_that_the_user_may_not_use_is_not_done(nodes: Nodes, open_path: OpenPath) -> None:
+def test_command_forbidden_by_the_acl_is_not_executed(nodes: Nodes, open_path: OpenPath) -> None:
     kind = type(open_path())
     request_path, key = open_path(user=nodes.new_user(f"-{kind.writes}")), fresh()
     request_path.feed(key)
@@ -55,7 +55,7 @@ def test_command_that_the_user_may_not_use_is_not_done(nodes: Nodes, open_path: 
     assert not nodes.exists(key)
 
 
-def test_refusal_is_in_the_acl_log(nodes: Nodes, open_path: OpenPath) -> None:
+def test_denied_write_appears_in_the_acl_log(nodes: Nodes, open_path: OpenPath) -> None:
     user = nodes.new_user()
     request_path, key = open_path(user=user), fresh("other")
     request_path.feed(key)
@@ -73,7 +73,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_user_who_is_changed_at_the_last_moment_neither_writes_nor_reads(
+def test_acl_revocation_applies_to_a_queued_or_blocked_request(
     nodes: Nodes, open_path: OpenPath, change: tuple[str, ...]
 ) -> None:
     """A request may be queued then, or wait."""
@@ -92,7 +92,7 @@ def test_user_who_is_changed_at_the_last_moment_neither_writes_nor_reads(
         assert not (is_write and nodes.exists(key))
 
 
-def test_user_who_is_changed_does_not_read_at_a_node_that_has_yet_to_hear_of_it(
+def test_lagging_secondary_refuses_a_read_after_an_acl_revocation(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
     for _ in range(3):  # it is a race, which not every try wins

@@ -51,7 +51,7 @@ def assert_no_cycle_holds(size_bytes: int, cluster: Cluster, *node_ids: str) -> 
     assert max(report["held_bytes"] for report in reports) < size_bytes, reports
 
 
-def test_large_request_when_it_is_done_or_refused_then_no_cycle_holds_it(
+def test_finished_or_refused_large_request_leaves_no_reference_cycle(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
     path, key = open_path(user=nodes.new_user()), fresh()
@@ -74,7 +74,7 @@ def test_large_request_when_it_is_done_or_refused_then_no_cycle_holds_it(
     assert_no_cycle_holds(min(SIZES_BYTES), nodes.cluster, *nodes.node_ids)
 
 
-def test_script_when_it_is_killed_then_no_cycle_holds_it(nodes: Nodes) -> None:
+def test_killed_script_leaves_no_reference_cycle(nodes: Nodes) -> None:
     value = "v" * min(SIZES_BYTES)
     with nodes.cluster.resp(nodes.primary) as client, nodes.cluster.resp(nodes.primary) as operator:
         client.send("EVAL", "while true do end", "0", value)
@@ -87,7 +87,7 @@ def test_script_when_it_is_killed_then_no_cycle_holds_it(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("role", [PRIMARY, SECONDARY])
-def test_long_write_when_the_majority_is_lost_then_no_cycle_holds_it(role: str) -> None:
+def test_large_write_without_a_majority_leaves_no_reference_cycle(role: str) -> None:
     value = "v" * max(SIZES_BYTES)
     with Cluster(*SHORT_TIMERS, server_script=SCRIPT) as cluster:
         node_id = cluster.primary() if role == PRIMARY else cluster.secondaries()[0]

@@ -25,7 +25,9 @@ def assert_grows_by(
     assert {name: after[name] - before[name] for name in wanted} == dict(wanted)
 
 
-def test_calls_are_counted_by_command(nodes: Nodes, request_path: BasicPath) -> None:
+def test_commandstats_counts_calls_on_every_request_path(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     """Redis also counts what a script or a transaction calls."""
     key = fresh()
     wanted = Counter(
@@ -37,7 +39,7 @@ def test_calls_are_counted_by_command(nodes: Nodes, request_path: BasicPath) -> 
     assert_grows_by(wanted, nodes.calls, before)
 
 
-def test_top_has_the_calls_time_key_and_phases_of_a_write(
+def test_top_report_shows_the_command_key_and_latency_of_a_write(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Keys and phases are sampled, so the write is repeated until they show."""
@@ -76,7 +78,9 @@ def test_refused_and_failed_calls_are_counted_by_command(
     soon(lambda: (nodes.stats() - stats)["total_error_replies"] >= 2, "both errors are counted")
 
 
-def test_read_that_finds_something_is_a_hit(nodes: Nodes, request_path: BasicPath) -> None:
+def test_read_of_an_existing_key_counts_as_a_keyspace_hit(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     key = fresh()
     request_path.fill(key)
     nodes.ask("DEL", "own:other")  # another path may have left another type
@@ -88,9 +92,7 @@ def test_read_that_finds_something_is_a_hit(nodes: Nodes, request_path: BasicPat
     assert_grows_by(Counter(hits=hits, misses=0), nodes.lookups, before)
 
 
-def test_lookup_by_any_reading_command_is_a_hit_or_a_miss(
-    nodes: Nodes, request_path: BasicPath
-) -> None:
+def test_hlen_counts_as_a_keyspace_hit_or_miss(nodes: Nodes, request_path: BasicPath) -> None:
     key = fresh()
     nodes.ask("HSET", key, "field", "value")
     nodes.ask("SET", "own:other", "1")  # some paths read it too
@@ -125,9 +127,7 @@ def test_request_is_counted_and_timed_for_prometheus(nodes: Nodes, request_path:
         soon(grows, f"{name} grows")
 
 
-def test_counters_for_prometheus_when_a_request_fails_then_none_falls(
-    nodes: Nodes, open_path: OpenPath
-) -> None:
+def test_failed_request_decreases_no_prometheus_counter(nodes: Nodes, open_path: OpenPath) -> None:
     """Prometheus would take that for a restart."""
     user, key = nodes.new_user(), fresh()
     request_path = open_path(user=user)
@@ -164,7 +164,7 @@ def slow_requests(nodes: Nodes) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("args", [("LPOS", "none"), ("LREM", "0", "none")])
-def test_slow_request_is_in_the_slow_log_by_its_own_name(
+def test_slowlog_lists_a_slow_request_under_its_own_command_name(
     nodes: Nodes, request_path: BasicPath, long_list: str, args: tuple[str, ...]
 ) -> None:
     name, *rest = args

@@ -65,7 +65,9 @@ def install_programs(directory: Path, entry_point: str) -> None:
 @pytest.mark.parametrize(
     "cell", each_value(itertools.product(COMMANDS, ("SIGTERM", "SIGINT"))), ids=", ".join
 )
-def test_stop_reaches_the_node(cell: tuple[str, str], tmp_path: Path) -> None:
+def test_container_stop_signal_makes_the_node_save_its_last_write(
+    cell: tuple[str, str], tmp_path: Path
+) -> None:
     if subprocess.run([*UNSHARE, "true"], check=False).returncode:
         pytest.skip("needs user namespaces")
     (port,) = find_free_ports(1)

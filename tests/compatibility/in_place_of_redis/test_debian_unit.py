@@ -58,13 +58,13 @@ def started(directory: Path, exec_paths: str, **environ: str):
         node.popen.wait()
 
 
-def test_each_setting_of_the_unit_is_accounted_for() -> None:
+def test_tests_account_for_every_setting_of_debians_redis_systemd_unit() -> None:
     known = *debian_unit.IMPOSED, *debian_unit.CHECKED, *debian_unit.NOT_IMPOSED
 
     assert {name for name, _ in debian_unit.read_settings()} <= {*known}
 
 
-def test_node_loads_serves_saves_and_stops_under_the_unit(tmp_path: Path) -> None:
+def test_node_loads_serves_saves_and_stops_under_debians_redis_systemd_unit(tmp_path: Path) -> None:
     write(tmp_path, DUMP)
     (tmp_path / "dump.rdb").chmod(0o660)
     exec_paths = f"{sys.executable} {sys.prefix} {ROOT}"
@@ -95,7 +95,9 @@ def test_node_loads_serves_saves_and_stops_under_the_unit(tmp_path: Path) -> Non
     assert "Traceback" not in node.output
 
 
-def test_python_does_not_start_without_its_exec_paths(tmp_path: Path) -> None:
+def test_node_cannot_start_under_debians_systemd_unit_without_python_in_execpaths(
+    tmp_path: Path,
+) -> None:
     with started(tmp_path, "") as (node, _):
         assert node.exit_status() == 1
 

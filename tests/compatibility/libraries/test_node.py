@@ -31,7 +31,9 @@ def scripts(tmp_path_factory: pytest.TempPathFactory, node_modules: Path) -> Pat
 
 
 @pytest.mark.parametrize("script", ["ioredis.mjs", "node_redis.mjs", "bullmq.mjs"])
-def test_library_of_node(script: str, scripts: Path, cluster: Cluster, primary: Address) -> None:
+def test_nodejs_library_runs_its_documented_example(
+    script: str, scripts: Path, cluster: Cluster, primary: Address
+) -> None:
     """The script says what it expects, and ends with an error if that is not so."""
     nodes = ",".join(map(str, cluster.manager.addresses))
 

@@ -39,7 +39,7 @@ PROBES = {
 }
 
 
-def test_each_program_is_run_here_and_has_the_cure_that_the_manual_advises() -> None:
+def test_each_proxy_example_is_tested_and_uses_the_settings_that_the_manual_advises() -> None:
     assert {*PROGRAMS} == {*FILES.values()}
     for library, text in EXAMPLES.items():
         assert LIBRARY_DEFAULTS[library].cure in text, library

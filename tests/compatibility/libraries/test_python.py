@@ -40,13 +40,13 @@ def client(primary: Address) -> Iterator[redis.Redis]:
 # ---- redis-py ------------------------------------------------------------------------------------
 
 
-def test_redis_pipeline_is_a_transaction(client: redis.Redis) -> None:
+def test_redis_py_default_transactional_pipeline_works(client: redis.Redis) -> None:
     """By default it sends MULTI and EXEC."""
     pipe = client.pipeline()
     assert pipe.set("foo", "bar").incr("n").get("foo").execute() == [True, 1, "bar"]
 
 
-def test_redis_pipeline_with_a_watched_key_starts_again(client: redis.Redis) -> None:
+def test_redis_py_watch_transactions_lose_no_concurrent_increment(client: redis.Redis) -> None:
     """The counter of redis-py's page on pipelines: no increment is lost."""
 
     def increment(pipe: redis.client.Pipeline) -> None:
@@ -63,7 +63,7 @@ def test_redis_pipeline_with_a_watched_key_starts_again(client: redis.Redis) -> 
     assert client.get("OUR-SEQUENCE-KEY") == "40"
 
 
-def test_redis_lock_is_held_by_one(client: redis.Redis) -> None:
+def test_redis_py_lock_has_only_one_holder(client: redis.Redis) -> None:
     """It is released, extended and refused by Lua scripts."""
     with client.lock("my-lock", timeout=60) as lock:
         assert lock.locked()
@@ -73,7 +73,7 @@ def test_redis_lock_is_held_by_one(client: redis.Redis) -> None:
     assert not lock.locked()
 
 
-def test_redis_registered_script_survives_a_flush(client: redis.Redis) -> None:
+def test_redis_py_registered_script_survives_script_flush(client: redis.Redis) -> None:
     """The library sends the script again when it gets NOSCRIPT."""
     multiply = client.register_script("return redis.call('GET', KEYS[1]) * ARGV[1]")
     client.set("foo", 2)
@@ -101,7 +101,7 @@ def test_redis_subscriber_gets_what_is_published(client: redis.Redis) -> None:
     assert set(heard) == {("my-channel", "data")}
 
 
-def test_redis_cache_drops_what_others_change_at_any_node(
+def test_redis_py_client_side_cache_is_invalidated_at_any_node(
     cluster: Cluster, client: redis.Redis
 ) -> None:
     """The client-side cache of redis-py's page, one for each node."""
@@ -132,7 +132,7 @@ def test_redis_cluster_client_finds_the_node_for_each_command(primary: Address) 
         assert client.object("encoding", "a") == "int"
 
 
-def test_redis_sentinel_clients_stay_connected_when_another_node_leads(
+def test_redis_py_sentinel_clients_stay_connected_through_a_failover(
     cluster: Cluster, primary: Address
 ) -> None:
     """Both the one that writes, and the one that reads from replicas."""
@@ -173,7 +173,7 @@ DJANGO_REDIS = "django_redis.cache.RedisCache"
 @pytest.mark.parametrize(
     "cache", ["django.core.cache.backends.redis.RedisCache", DJANGO_REDIS], indirect=True
 )
-def test_django_cache_does_what_its_page_says(cache) -> None:
+def test_django_cache_api_works_as_documented(cache) -> None:
     """Django's own backend, and the one of django-redis."""
     cache.set("my_key", "hello, world!", 30)
     assert cache.get("my_key") == "hello, world!"
@@ -197,7 +197,7 @@ def test_django_cache_does_what_its_page_says(cache) -> None:
 
 
 @pytest.mark.parametrize("cache", [DJANGO_REDIS], indirect=True)
-def test_django_redis_has_more(cache) -> None:
+def test_django_redis_supports_ttls_key_patterns_and_locks(cache) -> None:
     """Keys by pattern, times to live, locks, and the client behind it."""
     cache.set("foo", "value", timeout=25)
     assert 0 < cache.ttl("foo") <= 25
@@ -221,7 +221,9 @@ def test_django_redis_has_more(cache) -> None:
         limits.strategies.SlidingWindowCounterRateLimiter,
     ],
 )
-def test_limits_lets_through_as_many_as_it_should(strategy, primary: Address) -> None:
+def test_rate_limiter_of_the_limits_library_allows_exactly_its_quota(
+    strategy, primary: Address
+) -> None:
     """Each strategy is a Lua script; that of the moving window keeps a list."""
     host, port = primary
     limiter = strategy(limits.storage.storage_from_string(f"redis://{host}:{port}"))
@@ -235,7 +237,7 @@ def test_limits_lets_through_as_many_as_it_should(strategy, primary: Address) ->
 
 
 @pytest.mark.filterwarnings("ignore:Call to deprecated close")
-def test_aiocache_keeps_what_a_function_returned(primary: Address) -> None:
+def test_aiocache_caches_a_functions_result(primary: Address) -> None:
     """By a decorator, and with a lock against a stampede."""
     host, port = primary
     calls: list[int] = []

@@ -39,7 +39,7 @@ def filled(primary: Address) -> Address:
     return primary
 
 
-def test_scan_shows_the_keys(filled: Address) -> None:
+def test_redis_cli_scan_lists_each_matching_key_once(filled: Address) -> None:
     """Those that match, each once."""
     lines = run(filled, "--scan", "--pattern", "key:1*").split()
 
@@ -50,14 +50,14 @@ def test_scan_shows_the_keys(filled: Address) -> None:
     ("option", "output"),
     [("--bigkeys", """'"key:99"' has 99 bytes"""), ("--memkeys", """'"key:99"' has""")],
 )
-def test_largest_keys_are_found(option: str, output: str, filled: Address) -> None:
+def test_redis_cli_finds_the_largest_keys(option: str, output: str, filled: Address) -> None:
     """By their length, and by the memory that they take."""
     summary = run(filled, option).partition("summary")[2]
 
     assert output in summary
 
 
-def test_reply_is_the_same_for_people_and_programs(primary: Address) -> None:
+def test_redis_cli_works_in_plain_json_and_eval_modes(primary: Address) -> None:
     """In RESP2 and in RESP3, and for a script in a file."""
     assert run(primary, "SET", "k", "1") == "OK\n"
     assert run(primary, "-3", "--json", "CONFIG", "GET", "databases") == '{"databases":"16"}\n'

@@ -140,7 +140,7 @@ LATER: Final = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", LATER)
-def test_each_later_start_names_files_whose_data_the_node_lacks(
+def test_every_restart_warns_about_redis_files_that_the_node_has_not_loaded(
     case: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, directives, later, pattern = LATER[case]
@@ -159,7 +159,7 @@ def test_each_later_start_names_files_whose_data_the_node_lacks(
     ("files", "directive", "count"),
     [(DUMP, "", 3), (DUMP, "save 5 1", 1), (DUMP, 'save ""', 0), ({}, "", 0)],
 )
-def test_only_a_loaded_store_without_a_save_line_has_the_default_save_points(
+def test_default_save_points_apply_only_to_loaded_redis_data_without_a_save_directive(
     files: dict[str, bytes], directive: str, count: int, tmp_path: Path
 ) -> None:
     write(tmp_path, files)
@@ -168,7 +168,7 @@ def test_only_a_loaded_store_without_a_save_line_has_the_default_save_points(
     assert len(with_default_save_points(settings_of(tmp_path, directive)).save_points) == count
 
 
-def test_dump_that_is_copied_again_gets_one_warning(
+def test_dump_rdb_that_is_copied_in_again_causes_only_one_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(tmp_path, DUMP)
@@ -181,7 +181,7 @@ def test_dump_that_is_copied_again_gets_one_warning(
     assert not start_again(settings, caplog)
 
 
-def test_node_of_a_cluster_refuses_a_dump_at_first_and_only_warns_later(
+def test_cluster_node_refuses_a_dump_rdb_at_first_start_and_only_warns_later(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = settings_of(tmp_path, flags=IN_A_CLUSTER)
@@ -202,7 +202,7 @@ def test_node_of_a_cluster_refuses_a_dump_at_first_and_only_warns_later(
     "names", [("dump.rdb", "b.rdb"), ("a.rdb", "dump.rdb"), ("a.rdb", "b.rdb")]
 )
 @pytest.mark.parametrize("has_run_0_9", [False, True])
-def test_each_dbfilename_keeps_a_store_of_its_own(
+def test_each_dbfilename_gets_its_own_data_directory(
     names: tuple[str, str], has_run_0_9: bool, tmp_path: Path
 ) -> None:
     if has_run_0_9:
@@ -221,7 +221,7 @@ def test_each_dbfilename_keeps_a_store_of_its_own(
     assert (stores[0] == tmp_path) == (has_run_0_9 or names[0] == "dump.rdb")
 
 
-def test_store_of_0_9_without_a_dir_goes_on_saving_in_itself(
+def test_node_from_0_9_without_a_dir_directive_keeps_saving_to_its_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -235,7 +235,7 @@ def test_store_of_0_9_without_a_dir_goes_on_saving_in_itself(
         assert settings.redis_files.save_dir == Path("data/node1")
 
 
-def test_log_from_before_the_switch_is_never_loaded_over_later_writes(tmp_path: Path) -> None:
+def test_outdated_redis_aof_is_never_loaded_over_later_writes(tmp_path: Path) -> None:
     write(tmp_path, PARTS)
     start_first(settings_of(tmp_path, YES))
     write(copy := tmp_path / "new/volume", PARTS | {"dump.rdb": OWN_DUMP})
@@ -246,7 +246,7 @@ def test_log_from_before_the_switch_is_never_loaded_over_later_writes(tmp_path: 
         start_first(settings_of(copy, YES))
 
 
-def test_new_nodes_with_a_data_dir_of_their_own_name_the_data_beside_it(
+def test_new_node_with_its_own_data_dir_warns_about_unloaded_data_nearby(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(tmp_path, {"queue.rdb": dump_of(b"a")})
@@ -259,7 +259,7 @@ def test_new_nodes_with_a_data_dir_of_their_own_name_the_data_beside_it(
     assert "queue.rdb: this node has not loaded" in caplog.text
 
 
-def test_named_node_without_a_dir_ignores_the_dump_of_its_neighbor(
+def test_node_with_an_id_and_no_dir_directive_ignores_another_nodes_dump_rdb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -276,9 +276,7 @@ def test_named_node_without_a_dir_ignores_the_dump_of_its_neighbor(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["saving", "compacting"])
 @pytest.mark.slow
-def test_stop_while_the_state_is_written_leaves_nothing_to_the_next_load(
-    step: str, tmp_path: Path
-) -> None:
+def test_interrupted_aof_load_leaves_no_keys_for_the_next_load(step: str, tmp_path: Path) -> None:
     def stop_at_step(text: str, _: object) -> None:
         if step in text:
             raise SystemExit(0)
@@ -343,7 +341,7 @@ def keys_of(node: Any) -> dict[tuple[int, bytes], object]:
 
 
 @pytest.mark.cluster
-def test_dump_is_loaded_and_survives_the_save_at_a_stop(
+def test_loaded_dump_rdb_is_kept_as_a_copy_when_shutdown_saves_a_new_one(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
@@ -359,7 +357,7 @@ def test_dump_is_loaded_and_survives_the_save_at_a_stop(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_later_dump_stops_the_node_and_is_loaded_as_the_error_says(tmp_path: Path) -> None:
+def test_replaced_dump_rdb_blocks_startup_and_loads_by_following_the_error(tmp_path: Path) -> None:
     for key in (b"first", b"second"):
         with started(tmp_path) as node:
             client_of(node).set("own", "1")
@@ -378,7 +376,7 @@ def test_later_dump_stops_the_node_and_is_loaded_as_the_error_says(tmp_path: Pat
         ),
     ],
 )
-def test_backup_job_neither_stops_the_next_start_nor_piles_up_copies(
+def test_nightly_rdb_backup_job_neither_blocks_the_next_start_nor_piles_up_copies(
     tmp_path: Path, job: str
 ) -> None:
     for night in range(3):
@@ -397,7 +395,7 @@ def test_backup_job_neither_stops_the_next_start_nor_piles_up_copies(
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
-def test_fetched_dump_that_is_put_back_after_a_stop_is_not_passed_over(tmp_path: Path) -> None:
+def test_node_refuses_to_start_if_an_earlier_rdb_backup_replaces_its_dump(tmp_path: Path) -> None:
     with started(tmp_path) as node:
         client_of(node).set("k", "v")
         job = ["redis-cli", "-p", str(node.port), "--rdb", tmp_path / "last"]
@@ -411,7 +409,7 @@ def test_fetched_dump_that_is_put_back_after_a_stop_is_not_passed_over(tmp_path:
 
 
 @pytest.mark.cluster
-def test_library_of_valkey_is_loaded_while_systemd_is_asked_to_wait(
+def test_node_loads_a_valkey_function_library_and_extends_the_systemd_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = b"#!lua name=l\nserver.register_function('f', function() return server.call('GET', 'd') end)"
@@ -443,7 +441,7 @@ def restore_as_the_error_says(tmp_path: Path, key: bytes) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("program", PROGRAMS[:1])
-def test_keys_of_a_killed_server_are_served_survive_a_kill_and_go_back(
+def test_data_of_a_killed_redis_can_be_loaded_and_handed_back_to_redis(
     program: str, mode: str, tmp_path: Path
 ) -> None:
     leave_directory(program, directory := tmp_path / "data", mode, 1, 300)
@@ -464,7 +462,9 @@ def test_keys_of_a_killed_server_are_served_survive_a_kill_and_go_back(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_dump_that_appears_while_the_node_runs_survives_its_saves(tmp_path: Path) -> None:
+def test_save_keeps_a_copy_of_a_foreign_dump_that_appears_while_the_node_runs(
+    tmp_path: Path,
+) -> None:
     with started(tmp_path, "dbfilename queue.rdb") as node:
         client = client_of(node)
         client.save()
@@ -483,7 +483,7 @@ def test_dump_that_appears_while_the_node_runs_survives_its_saves(tmp_path: Path
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_load_serves_nobody_and_begins_again_if_it_is_interrupted(
+def test_aof_load_serves_no_client_and_starts_over_after_an_interruption(
     number: int, tmp_path: Path
 ) -> None:
     count, (http_port,) = 300_000, find_free_ports(1)
@@ -508,7 +508,7 @@ def test_load_serves_nobody_and_begins_again_if_it_is_interrupted(
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("keys", [[], [b"other"]])
-def test_kill_just_before_the_cluster_has_its_id_leaves_nothing_of_that_load(
+def test_kill_just_before_the_first_dump_load_completes_leaves_none_of_its_keys(
     keys: list[bytes], tmp_path: Path
 ) -> None:
     write(tmp_path, DUMP)
@@ -523,7 +523,7 @@ def test_kill_just_before_the_cluster_has_its_id_leaves_nothing_of_that_load(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_node_that_joins_gets_the_loaded_keys_in_place_of_its_unfinished_load(
+def test_joining_node_discards_its_unfinished_dump_load_for_the_clusters_keys(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, {"one/dump.rdb": dump_of(b"d"), "two/dump.rdb": dump_of(b"other")})
@@ -540,7 +540,9 @@ def test_node_that_joins_gets_the_loaded_keys_in_place_of_its_unfinished_load(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_node_with_its_own_data_dir_loads_from_dir_and_leaves_that_alone(tmp_path: Path) -> None:
+def test_node_with_its_own_data_dir_loads_the_redis_dump_without_modifying_it(
+    tmp_path: Path,
+) -> None:
     write(tmp_path, DUMP)
 
     for count in (2, 3):

@@ -38,7 +38,7 @@ def comparable(content: RdbValue | LibraryCode | str) -> object:
 
 
 @pytest.mark.parametrize("name", KNOWN)
-def test_file_of_another_server_has_all_keys(name: str, tmp_path: Path) -> None:
+def test_all_keys_load_from_the_rdb_files_of_other_servers(name: str, tmp_path: Path) -> None:
     path = tmp_path / "dump.rdb"
     path.write_bytes(lzma.decompress(Path(__file__).with_name(f"{name}.rdb.xz").read_bytes()))
 

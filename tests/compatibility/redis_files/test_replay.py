@@ -106,7 +106,7 @@ def check_directory(directory: Path, mode: str) -> None:
 @pytest.mark.parametrize(
     "case", sample([f"{name}/{mode}" for name in RECORDED for mode in MODES], 4, 3)
 )
-def test_recorded_directory_gives_the_keys_that_its_server_loaded(
+def test_recorded_redis_directory_loads_the_same_keys_as_in_redis(
     case: str, tmp_path: Path
 ) -> None:
     name, mode = case.split("/")
@@ -120,7 +120,7 @@ def test_recorded_directory_gives_the_keys_that_its_server_loaded(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_directory_of_a_killed_server_gives_the_keys_that_it_loads(
+def test_directory_of_a_killed_redis_loads_the_same_keys_as_in_redis(
     program: str, mode: str, tmp_path: Path
 ) -> None:
     leave_directory(program, tmp_path / "data", mode, run_seed(), 2000)
@@ -225,7 +225,7 @@ REFUSED: Final = {
 
 
 @pytest.mark.parametrize("case", LOADED)
-def test_odd_directory_is_loaded(
+def test_unusual_but_valid_redis_directory_is_loaded(
     case: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     files, directives, keys, warning = LOADED[case]
@@ -241,7 +241,7 @@ def test_odd_directory_is_loaded(
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_odd_directory_is_refused_with_the_reason(case: str, tmp_path: Path) -> None:
+def test_unloadable_redis_directory_is_refused_with_the_reason(case: str, tmp_path: Path) -> None:
     files, directives, reason = REFUSED[case]
     write(tmp_path, files)
 
@@ -249,14 +249,14 @@ def test_odd_directory_is_refused_with_the_reason(case: str, tmp_path: Path) -> 
         load(tmp_path, directives)
 
 
-def test_key_of_a_type_that_we_lack_is_named(tmp_path: Path) -> None:
+def test_rdb_load_error_names_the_key_with_an_unsupported_type(tmp_path: Path) -> None:
     write(tmp_path, {"dump.rdb": lzma.decompress((HERE / "redis-8.6.rdb.xz").read_bytes())})
 
     with pytest.raises(RedisDataError, match=r"'vectorset' in database 0 .* delete that key"):
         load(tmp_path)
 
 
-def test_log_that_is_cut_at_any_byte_gives_its_complete_commands() -> None:
+def test_aof_truncated_at_any_byte_yields_its_complete_commands() -> None:
     pieces = SET_A, b"#TS:1\r\n", log_of("MULTI", "SET b 1", "SET c 1", "EXEC"), log_of("SET d 1")
     whole = b"".join(pieces)
     ends = {b"a": len(SET_A), b"d": len(whole)}
@@ -267,7 +267,7 @@ def test_log_that_is_cut_at_any_byte_gives_its_complete_commands() -> None:
         assert keys == sorted(key for key, end in ends.items() if end <= size), size
 
 
-def test_expiries_count_from_now_or_stay_in_unix_time(tmp_path: Path) -> None:
+def test_aof_load_counts_relative_ttls_from_now_and_keeps_absolute_ones(tmp_path: Path) -> None:
     commands = "SET ttl 1 EX 1000", "SET at 1 PXAT 5", "INCR at", f"PEXPIREAT at {EXPIRY_MS}"
     write(tmp_path, {OLD: log_of(*commands)})
     before_ms = time.time_ns() // 1_000_000
@@ -279,7 +279,7 @@ def test_expiries_count_from_now_or_stay_in_unix_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_functions_follow_their_commands_and_a_bad_one_is_named(tmp_path: Path) -> None:
+def test_aof_load_replays_function_commands_and_names_a_broken_library(tmp_path: Path) -> None:
     restore = [b"FUNCTION", b"RESTORE", dump_libraries([Library(b"", LIBRARY, ())]), b"flush"]
     commands = encode_request([b"FUNCTION", b"LOAD", OTHER_LIBRARY]) + encode_request(restore)
     bad = encode_request([b"FUNCTION", b"LOAD", OTHER_LIBRARY + b" end"])
@@ -291,7 +291,7 @@ def test_functions_follow_their_commands_and_a_bad_one_is_named(tmp_path: Path) 
 
 
 @pytest.mark.exhaustive
-def test_values_over_the_limit_of_a_request_are_loaded(tmp_path: Path) -> None:
+def test_aof_load_accepts_values_above_the_request_size_limit(tmp_path: Path) -> None:
     large = bytes(70 << 20)
     commands = (
         [b"SET", b"string", large],

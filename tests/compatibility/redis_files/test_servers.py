@@ -127,7 +127,7 @@ def fill_here(here: Any) -> dict[bytes, RdbValue]:
     return contents
 
 
-def test_migration_to_another_server_brings_all_there_and_back(
+def test_migration_to_another_server_and_back_keeps_all_keys(
     single: Cluster, here: Any, other: RedisConnection
 ) -> None:
     contents = fill_here(here)
@@ -152,7 +152,7 @@ def test_migration_to_another_server_brings_all_there_and_back(
     assert contents_of(here) == contents
 
 
-def test_another_server_as_a_replica_has_all(
+def test_redis_or_valkey_replica_receives_all_keys(
     single: Cluster, here: Any, other: RedisConnection
 ) -> None:
     """Whether fields expire there depends on its version. It need not know the dumps that come here."""

@@ -140,7 +140,9 @@ CELLS = [
     each_value(CELLS),
     ids=lambda cell: ", ".join((Path(cell[0]).name, *cell[1:])),
 )
-def test_file_is_loaded_or_its_node_asks_which_keys_are_meant(cell, tmp_path: Path, capsys) -> None:
+def test_restored_redis_file_is_loaded_or_the_node_asks_which_data_to_keep(
+    cell, tmp_path: Path, capsys
+) -> None:
     maker, way, use = cell
     file = make_file(maker, way, tmp_path / "maker")
     (data := tmp_path / "data").mkdir()

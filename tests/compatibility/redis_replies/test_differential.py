@@ -47,7 +47,7 @@ def show(differences: Iterable[object]) -> str:
 
 @pytest.mark.proof
 @in_parts
-def test_answers_are_those_that_redis_gave_when_it_was_asked(ours: Address, part: int) -> None:
+def test_replies_match_the_recorded_replies_of_redis(ours: Address, part: int) -> None:
     """Tens of thousands of requests, on any machine."""
     count = 0
     differences = []
@@ -73,7 +73,7 @@ def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address, part: i
 
 
 @pytest.mark.slow
-def test_recording_has_all_chosen_requests() -> None:
+def test_recording_of_redis_replies_covers_all_handwritten_requests() -> None:
     """If this fails: ``python -m tests.compatibility.redis_replies --record``."""
     titles = {history.title: history for history, _ in recorded()}
 
@@ -89,28 +89,30 @@ def assert_same_replies(histories: Iterable[History], ours: Address, redis: Addr
 
 @needs_redis
 @pytest.mark.proof
-def test_replies_to_chosen_requests_are_those_of_redis(ours: Address, redis: Address) -> None:
+def test_replies_to_handwritten_requests_match_a_live_redis(ours: Address, redis: Address) -> None:
     assert_same_replies(chosen(), ours, redis)
 
 
 @needs_redis
 @pytest.mark.proof
 @pytest.mark.parametrize("first", sample(range(10_000, 10_510, 30), every=17, offset=6))
-def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
+def test_replies_to_random_requests_match_a_live_redis(
+    ours: Address, redis: Address, first: int
+) -> None:
     """These requests follow from the command table as it is now."""
     assert_same_replies(random_histories(range(first, first + 30)), ours, redis)
 
 
 @needs_redis
 @pytest.mark.slow
-def test_each_setting_of_redis_is_answered(ours: Address, redis: Address) -> None:
+def test_config_get_returns_every_setting_that_redis_has(ours: Address, redis: Address) -> None:
     """Some tools end if a name that they ask for is missing."""
     here, there = ({*Redis(*address).config_get("*")} for address in (ours, redis))
 
     assert there - here == set()
 
 
-def test_intended_differences_are_those_of_the_docs() -> None:
+def test_intended_differences_from_redis_match_the_documentation() -> None:
     page = (ROOT / "docs/FROM_REDIS.md").read_text()
     section = page.partition("\n## Differences from Redis\n")[2].partition("\n## ")[0]
 
@@ -120,7 +122,7 @@ def test_intended_differences_are_those_of_the_docs() -> None:
 # ---- The test itself -----------------------------------------------------------------------------
 
 
-def test_difference_when_shrunk_then_only_the_necessary_requests_are_left() -> None:
+def test_shrinker_keeps_only_the_requests_needed_to_reproduce_a_difference() -> None:
     """Here a server that forgets the third key."""
     requests = [Request(0, "SET", b"%d" % number) for number in range(100)]
 

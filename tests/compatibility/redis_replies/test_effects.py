@@ -122,7 +122,7 @@ class _History:
         *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(4, 14)),
     ],
 )
-def test_redis_that_gets_a_snapshot_and_then_the_effects_holds_the_same(
+def test_redis_fed_a_snapshot_and_the_replication_stream_holds_the_same_data(
     tmp_path: Path, seed: int
 ) -> None:
     history = _History(seed)
@@ -146,7 +146,7 @@ def test_redis_that_gets_a_snapshot_and_then_the_effects_holds_the_same(
 
 
 @pytest.mark.slow
-def test_redis_7_that_gets_the_effects_of_newer_commands_holds_the_same(tmp_path: Path) -> None:
+def test_redis_7_fed_the_rewritten_newer_commands_holds_the_same_stream(tmp_path: Path) -> None:
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:
         for seed in range(1, 16):
             store = new_store()

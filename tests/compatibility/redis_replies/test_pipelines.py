@@ -26,19 +26,21 @@ def ours(tmp_path: Path) -> Iterator[Address]:
 
 
 @pytest.mark.slow
-def test_pipelines_are_answered_as_their_requests_one_by_one(ours: Address) -> None:
+def test_pipelined_requests_get_the_same_replies_as_single_ones(ours: Address) -> None:
     for seed in range(5):
         assert not (found := compare(seed, ours, ours)), found
 
 
 @pytest.mark.proof
-def test_many_pipelines_are_answered_as_their_requests_one_by_one(ours: Address) -> None:
+def test_pipelined_requests_get_the_same_replies_as_single_ones_for_many_seeds(
+    ours: Address,
+) -> None:
     for seed in range(5, 40):
         assert not (found := compare(seed, ours, ours)), found
 
 
 @pytest.mark.proof
-def test_pipelines_when_they_are_cut_often_are_answered_as_their_requests_one_by_one(
+def test_pipeline_split_into_small_batches_gets_the_same_replies_as_single_requests(
     ours: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, limit in (
@@ -53,7 +55,7 @@ def test_pipelines_when_they_are_cut_often_are_answered_as_their_requests_one_by
 
 
 @pytest.mark.proof
-def test_pipelines_when_a_quantum_is_short_are_answered_as_their_requests_one_by_one(
+def test_pipeline_with_a_short_time_slice_gets_the_same_replies_as_single_requests(
     ours: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(FairQueue, "quantum_for", lambda *_: 1.5 * SHORT_S)
@@ -63,7 +65,7 @@ def test_pipelines_when_a_quantum_is_short_are_answered_as_their_requests_one_by
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
 @pytest.mark.proof
-def test_pipelines_are_answered_as_by_redis(ours: Address, tmp_path: Path) -> None:
+def test_pipelines_get_the_same_replies_as_in_redis(ours: Address, tmp_path: Path) -> None:
     (directory := tmp_path / "redis").mkdir()
     with redis_server(directory) as redis:
         for seed in range(100, 140):
@@ -72,7 +74,9 @@ def test_pipelines_are_answered_as_by_redis(ours: Address, tmp_path: Path) -> No
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_pipelines_of_several_clients_are_answered_as_those_of_one(ours: Address) -> None:
+def test_concurrent_pipelines_at_any_node_get_the_same_replies_as_single_requests(
+    ours: Address,
+) -> None:
     """At the primary, and at the secondaries."""
     clients = range(4)
     with Cluster(args=NO_ELECTIONS) as cluster, ThreadPoolExecutor(4) as threads:

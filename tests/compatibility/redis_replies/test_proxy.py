@@ -43,7 +43,7 @@ def recording() -> Sequence[tuple[History, Sequence[bytes]]]:
 
 
 @each_part
-def test_replies_are_those_that_redis_gave(
+def test_proxy_replies_match_the_recorded_replies_of_redis(
     proxy: Address, recording: Sequence[tuple[History, Sequence[bytes]]], part: int
 ) -> None:
     histories = recording[part::PARTS]
@@ -55,7 +55,7 @@ def test_replies_are_those_that_redis_gave(
 
 
 @each_part
-def test_replies_to_newer_commands_are_those_of_redis_8_8(proxy: Address, part: int) -> None:
+def test_proxy_replies_to_newer_commands_match_redis_8_8(proxy: Address, part: int) -> None:
     replies = dict(zip(newer.RECORDED_SEEDS, newer.recorded(), strict=True))
     for seed in seeds_of(part, newer.RECORDED_SEEDS):
         assert not (found := newer.difference(seed, newer.replies(seed, proxy), replies[seed])), (
@@ -69,7 +69,7 @@ def seeds_of(part: int, seeds: Sequence[int]) -> Sequence[int]:
 
 
 @each_part
-def test_pipelines_are_answered_as_their_requests_one_by_one_at_the_node(
+def test_pipelines_through_the_proxy_get_the_same_replies_as_single_direct_requests(
     node: Address, proxy: Address, part: int
 ) -> None:
     for seed in seeds_of(part, PIPELINE_SEEDS):
@@ -78,7 +78,9 @@ def test_pipelines_are_answered_as_their_requests_one_by_one_at_the_node(
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
 @each_part
-def test_pipelines_are_answered_as_by_redis(proxy: Address, tmp_path: Path, part: int) -> None:
+def test_pipelines_through_the_proxy_get_the_same_replies_as_in_redis(
+    proxy: Address, tmp_path: Path, part: int
+) -> None:
     with redis_server(tmp_path) as redis:
         for seed in seeds_of(part, range(100, 148)):
             assert not (found := pipelines.compare(seed, redis, proxy)), found

@@ -33,7 +33,7 @@ def test_old_module_path_has_the_objects_of_the_new_module(old, new):
 
 
 @pytest.mark.parametrize("name", RENAMED)
-def test_renamed_name_is_found_in_an_old_module(name):
+def test_renamed_symbol_is_still_importable_from_an_old_module(name):
     assert any(hasattr(importlib.import_module(old), name) for old in MOVED_MODULES)
 
 
@@ -66,7 +66,7 @@ def test_old_module_path_runs_as_a_program():
     assert done.stderr == "the node has exited\n"
 
 
-def test_old_keyword_reaches_the_new_parameter():
+def test_old_keyword_argument_maps_to_the_renamed_parameter():
     @old_keywords(NODE_KEYWORDS)
     def propose(*, forward_to_leader=False, ack_before_apply=False):
         return forward_to_leader, ack_before_apply
@@ -84,7 +84,7 @@ def test_old_method_name_calls_the_override_of_a_subclass():
 
 
 @pytest.mark.parametrize(("old", "new"), STORE_FIELDS.items())
-def test_old_field_of_the_store_reads_and_writes_the_new_one(old, new):
+def test_old_store_attribute_is_an_alias_of_the_renamed_one(old, new):
     store, value = KeyValueStore(), object()
     assert getattr(store, old) is getattr(store, new)
 
@@ -93,7 +93,7 @@ def test_old_field_of_the_store_reads_and_writes_the_new_one(old, new):
     assert getattr(store, new) is value
 
 
-def test_old_method_of_the_store_takes_its_old_keyword():
+def test_old_store_method_still_accepts_its_old_keyword_argument():
     store, observer = KeyValueStore(), object()
 
     store.add_follower(follower=observer)
@@ -101,12 +101,12 @@ def test_old_method_of_the_store_takes_its_old_keyword():
     assert list(store.observers) == [observer]
 
 
-def test_old_fields_of_a_request_name_fields_that_exist():
+def test_old_pending_request_attributes_are_aliases_of_existing_ones():
     assert set(REQUEST_FIELDS.values()) <= set(PendingRequest.__slots__)
     assert all(hasattr(PendingRequest, old) for old in REQUEST_FIELDS)
 
 
-def test_listener_is_wired_as_in_0_6_0():
+def test_peer_listener_accepts_the_constructor_arguments_of_0_6_0():
     trust = importlib.import_module("raft.trust").Trust()
     listener = importlib.import_module("raft.listener").PeerListener(
         "127.0.0.1",
@@ -124,7 +124,7 @@ def test_listener_is_wired_as_in_0_6_0():
         listener.close()
 
 
-def test_redirect_error_gives_its_address_under_the_old_name():
+def test_redirect_error_keeps_the_old_name_of_its_address_method():
     class RedirectError(NotPrimaryError):
         def address_for_slot(self, slot):
             return f"host:{slot}"

@@ -102,13 +102,13 @@ def group(name: str) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def test_every_example_is_run_or_has_a_reason_why_not() -> None:
+def test_every_released_doc_example_is_tested_or_explicitly_exempt() -> None:
     patterns = *NOT_RUN, *GROUPS.values()
 
     assert [e for e in examples_in_groups() if not any(matches(p, e) for p in patterns)] == []
 
 
-def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
+def test_every_released_redis_py_recipe_is_still_tested() -> None:
     """``tests/compatibility/libraries/recipes`` runs today's and those of 0.7.0. Add a release when one changes."""
     recipes = {each.text for each in all_examples() if matches(RECIPES, each)}
 
@@ -116,7 +116,7 @@ def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
     assert recipes - {*released_recipes("0.7.0").values()} <= {*example_files("redis_py").values()}
 
 
-def test_programs_in_the_examples_folder_of_a_release_still_run() -> None:
+def test_every_released_example_program_that_has_changed_is_still_tested() -> None:
     """Other tests run today's files. When one changes, add its released text to such a test."""
     released = released_example_files()
     changed = {each.text for each in released if (ROOT / each.page).read_text() != each.text}
@@ -157,7 +157,7 @@ READMES: Final = sample(reversed(RELEASED), every=len(RELEASED))
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", READMES)
-def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
+def test_released_readme_and_quickstart_still_work(terminal: Terminal, version: str) -> None:
     functions, counted = "", None
     versions: dict[str, str] = {}
     for page in ("README.md", "docs/QUICKSTART.md"):
@@ -250,7 +250,7 @@ def with_addresses(program: str) -> str:
 
 
 @pytest.mark.cluster
-def test_python_examples_run(terminal: Terminal) -> None:
+def test_released_python_examples_still_run(terminal: Terminal) -> None:
     start_machines(terminal)
     terminal.run(START)
     for program in group("program"):
@@ -273,7 +273,7 @@ def test_python_examples_run(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_python_sessions_print_what_they_showed(terminal: Terminal) -> None:
+def test_released_python_client_doctests_still_pass(terminal: Terminal) -> None:
     terminal.run(START)
     for version in RELEASED:
         examples = on_page(version, "docs/PYTHON_CLIENT.md")
@@ -283,7 +283,9 @@ def test_python_sessions_print_what_they_showed(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_django_settings_give_a_cache_and_tasks(terminal: Terminal) -> None:
+def test_released_django_settings_still_give_a_working_cache_and_task_queue(
+    terminal: Terminal,
+) -> None:
     pytest.importorskip("django_redis")
     start_machines(terminal)
     *_, task = (text for text in group("django") if "@task" in text)
@@ -304,7 +306,7 @@ def test_django_settings_give_a_cache_and_tasks(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_transcripts_get_the_replies_that_they_showed(terminal: Terminal) -> None:
+def test_released_transcripts_still_get_the_documented_replies(terminal: Terminal) -> None:
     terminal.run(f"{START} --nodes 1 -- --http-port 8379")
     for text in group("transcript"):
         terminal.run("redis-cli FLUSHALL")
@@ -354,7 +356,7 @@ def check_change_feed(terminal: Terminal, text: str) -> None:
     )
 
 
-def test_settings_files_are_understood(tmp_path: Path) -> None:
+def test_released_toml_config_examples_still_parse(tmp_path: Path) -> None:
     for text in group("toml"):
         (tmp_path / "kv.toml").write_text(text)
         flags = f"--config={tmp_path}/kv.toml", "--host=10.0.0.9", "--advertise-host=10.0.0.9"
@@ -367,7 +369,7 @@ def test_settings_files_are_understood(tmp_path: Path) -> None:
 
 @pytest.mark.cluster
 @in_parts
-def test_commands_for_the_managers_nodes_succeed(terminal: Terminal, part: int) -> None:
+def test_released_cluster_manager_examples_still_succeed(terminal: Terminal, part: int) -> None:
     """Each on a cluster with a key, which must still be there afterwards."""
     for text in group("manager")[part::PARTS]:
         if not text.startswith(START):
@@ -389,7 +391,9 @@ def test_commands_for_the_managers_nodes_succeed(terminal: Terminal, part: int) 
 
 @pytest.mark.cluster
 @in_parts
-def test_point_in_time_recovery_brings_the_old_value_back(terminal: Terminal, part: int) -> None:
+def test_released_point_in_time_recovery_examples_still_restore_the_old_value(
+    terminal: Terminal, part: int
+) -> None:
     start = f"{START} --nodes 1 -- --host 10.0.0.1 --backup-every 1s --backup-to /srv/backups"
     for text in group("past")[part::PARTS]:
         terminal.run(f"mkdir -p /srv/backups && {start} --backup-keep 999 --backup-log 10m")
@@ -422,7 +426,9 @@ def await_next_second() -> int:
 
 @pytest.mark.cluster
 @in_parts
-def test_data_comes_from_redis_and_goes_there(terminal: Terminal, part: int) -> None:
+def test_released_examples_for_migrating_from_and_to_redis_still_work(
+    terminal: Terminal, part: int
+) -> None:
     for text in group("redis")[part::PARTS]:
         is_remote = "10.0.0.9" in text
         port = 6379 if "import" in text or "ACL LIST" in text else 7001 if "7001" in text else 7000
@@ -460,7 +466,7 @@ def test_data_comes_from_redis_and_goes_there(terminal: Terminal, part: int) -> 
 
 
 @pytest.mark.cluster
-def test_commands_for_several_machines_create_a_cluster(terminal: Terminal) -> None:
+def test_released_multi_machine_examples_still_create_a_cluster(terminal: Terminal) -> None:
     terminal.run(SECRETS)
     for text in group("loopback"):
         terminal.run(re.sub(r"(?m)^(python .*)", r"\1 &", text))
@@ -482,7 +488,9 @@ def test_commands_for_several_machines_create_a_cluster(terminal: Terminal) -> N
 
 
 @pytest.mark.cluster
-def test_commands_for_tls_create_a_cluster_that_the_clients_reach(terminal: Terminal) -> None:
+def test_released_tls_examples_still_create_a_cluster_that_clients_reach(
+    terminal: Terminal,
+) -> None:
     pytest.importorskip("cryptography")
     examples = group("tls")
     (certs,) = (text for text in examples if "--action certs" in text)
@@ -501,7 +509,7 @@ def test_commands_for_tls_create_a_cluster_that_the_clients_reach(terminal: Term
 
 
 @pytest.mark.cluster
-def test_commands_for_operators_succeed(terminal: Terminal) -> None:
+def test_released_operator_examples_still_succeed(terminal: Terminal) -> None:
     terminal.run(SECRETS)
     password = terminal.local("/etc/kv-store/password")
     terminal.environ |= {
@@ -530,7 +538,7 @@ def test_commands_for_operators_succeed(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_recovery_from_one_disk_and_a_restore_on_three_machines(terminal: Terminal) -> None:
+def test_released_examples_still_restore_three_machines_from_one_disk(terminal: Terminal) -> None:
     start_machines(terminal)
     terminal.run("redis-cli -h 10.0.0.1 SET k v && redis-cli -h 10.0.0.3 GET k")
     terminal.kill()
@@ -552,7 +560,7 @@ def test_recovery_from_one_disk_and_a_restore_on_three_machines(terminal: Termin
 
 
 @pytest.mark.cluster
-def test_socket_file_answers(terminal: Terminal) -> None:
+def test_released_unix_socket_example_still_answers_ping(terminal: Terminal) -> None:
     (text,) = group("socket")
     _, server, client = text.splitlines()  # the first line makes a directory for two users
     terminal.start(f"mkdir -p /run/kv && exec {server}")
@@ -566,7 +574,7 @@ def test_socket_file_answers(terminal: Terminal) -> None:
 RAFT_READMES: Final = ("0.11.0", "0.9.0")
 
 
-def test_examples_of_the_library_are_all_in_the_releases_that_run() -> None:
+def test_tested_raft_readme_versions_cover_all_released_examples() -> None:
     run = {each.text for version in RAFT_READMES for each in on_page(version, "raft/README.md")}
 
     assert all("class Counter" in text or "counter.py" in text for text in {*group("raft")} - run)
@@ -574,7 +582,9 @@ def test_examples_of_the_library_are_all_in_the_releases_that_run() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sample([*RELEASED][:0:-1], every=len(RELEASED)))
-def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, version: str) -> None:
+def test_raft_readme_counter_keeps_counting_after_its_leader_is_killed(
+    terminal: Terminal, version: str
+) -> None:
     """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
     examples = [each.text for each in on_page(version, "raft/README.md")]
     program = next(text for text in examples if "class Counter" in text)
@@ -602,7 +612,9 @@ def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, versi
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sample(RAFT_READMES, every=len(RAFT_READMES)))
-def test_other_examples_of_the_library_run(terminal: Terminal, version: str) -> None:
+def test_raft_readme_tls_deduplication_and_testing_examples_still_run(
+    terminal: Terminal, version: str
+) -> None:
     examples = {each.text for each in on_page(version, "raft/README.md")} & {*group("raft")}
     counter, once, tls, certificates, test = (
         next(text for text in examples if part in text)

@@ -38,13 +38,13 @@ VISIT: Final = (
 )
 
 
-def test_each_program_is_run_here() -> None:
+def test_every_sentinel_example_program_has_a_test() -> None:
     assert {*PROGRAMS} == {file for file, _ in COMMANDS.values()}
     assert {each.text for each in PAGE if "visits" in each.text} <= {*PROGRAMS.values()}
 
 
 @pytest.mark.slow
-def test_programs_and_settings_of_a_release_are_among_those_that_run_here() -> None:
+def test_every_released_client_library_example_is_still_tested() -> None:
     """When one changes, run its released text here too."""
     released = {
         each.text
@@ -105,7 +105,7 @@ def test_sentinel_client_increments_once_while_the_first_node_is_down(
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_php_session_outlives_the_node_that_the_proxy_uses(terminal: Terminal) -> None:
+def test_php_session_survives_the_death_of_the_node_behind_the_proxy(terminal: Terminal) -> None:
     if not is_installed("phpredis"):
         pytest.skip("phpredis is not installed")
     (settings,) = (each.text for each in PAGE if "session.save_handler" in each.text)

@@ -120,7 +120,7 @@ def owners(path: str) -> list[type]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("needs_libraries", [False, True])
-def test_names_of_all_releases_are_there(needs_libraries: bool) -> None:
+def test_public_python_names_of_all_releases_still_exist(needs_libraries: bool) -> None:
     for library in ("django", "celery", "rq") if needs_libraries else ():
         pytest.importorskip(library)
     rows = [row for row in ROWS if bool(NEEDS_LIBRARIES.search(row)) == needs_libraries]
@@ -141,7 +141,7 @@ def test_names_of_all_releases_are_there(needs_libraries: bool) -> None:
         (ClusterStatus, "missing", lambda self, node_ids=None, committed=0: None),
     ],
 )
-def test_change_of_an_object_that_a_call_returns_is_noticed(
+def test_api_compatibility_check_detects_a_change_in_a_returned_object(
     cls: type, name: str, replacement: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = [row for row in ROWS if re.search(rf"Manager\.await_ready->(nodes->)?{name}(\(|$)", row)]
@@ -156,11 +156,11 @@ def test_change_of_an_object_that_a_call_returns_is_noticed(
 
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_list_is_what_reflection_on_the_releases_gives() -> None:
+def test_recorded_api_list_matches_reflection_on_the_releases() -> None:
     assert NAMES.read_text() == all_rows()
 
 
-def test_next_release_offers_a_new_name_only_if_offered_txt_has_it() -> None:
+def test_new_python_name_counts_as_public_only_if_explicitly_listed() -> None:
     known = ["kv.Client.get(key)", "pickle kv.old.Reply", "kv.Client.listed"]
     kept = ["kv.Client.get(key, default=)", "pickle kv.new.Reply", "kv.Client.listed()"]
     internal = ["kv.Client.helper()", "kv.Client.helper->field", "pickle kv.new.Helper"]
@@ -169,7 +169,7 @@ def test_next_release_offers_a_new_name_only_if_offered_txt_has_it() -> None:
 
 
 @pytest.mark.slow
-def test_new_member_that_the_manual_names_has_a_row_in_offered_txt() -> None:
+def test_every_class_member_named_in_the_manual_is_listed_as_public_api() -> None:
     """Otherwise it would count as internal, and nothing would notice its removal."""
     manual = "\n".join(
         page.read_text()
@@ -194,5 +194,5 @@ def test_new_member_that_the_manual_names_has_a_row_in_offered_txt() -> None:
     )
 
 
-def test_list_has_the_latest_release() -> None:
+def test_recorded_api_list_includes_the_latest_release() -> None:
     assert [*RELEASED][-1] in {row.split()[0] for row in ROWS}

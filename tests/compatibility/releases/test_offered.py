@@ -145,15 +145,15 @@ def is_known(args: str) -> bool:
     return name in COMMANDS and {*options} <= {*re.findall(r"\w+", COMMANDS[name].usage)}
 
 
-def test_names_that_were_offered_are_there() -> None:
+def test_released_python_names_still_exist() -> None:
     assert not gone("name", lambda what: find(what) is not None)
 
 
-def test_calls_that_were_offered_work() -> None:
+def test_released_call_signatures_still_work() -> None:
     assert not gone("call", can_be_called)
 
 
-def test_settings_of_a_client_come_from_the_same_variables() -> None:
+def test_client_still_reads_its_released_environment_variables() -> None:
     assert not gone(
         "environment",
         lambda name: Login.from_environment({name: "x"}) != Login.from_environment({}),
@@ -161,23 +161,23 @@ def test_settings_of_a_client_come_from_the_same_variables() -> None:
 
 
 @pytest.mark.slow
-def test_command_lines_that_were_offered_are_understood() -> None:
+def test_released_command_lines_still_parse() -> None:
     assert not gone("arguments", is_understood)
 
 
-def test_commands_that_were_offered_are_there() -> None:
+def test_released_commands_still_exist() -> None:
     assert not gone("command", is_known)
 
 
-def test_problem_codes_that_were_offered_are_there() -> None:
+def test_released_problem_codes_still_exist() -> None:
     assert not gone("problems", lambda codes: {*codes.split()} <= {*map(str, Code)})
 
 
-def test_files_that_others_may_name_are_there() -> None:
+def test_released_file_paths_still_exist() -> None:
     assert not gone("page", lambda path: (ROOT / path).exists())
 
 
-def test_manual_shows_every_adr_that_was_offered_or_its_successor(capsys) -> None:
+def test_manual_shows_every_released_adr_or_its_successor(capsys) -> None:
     """Asking for a file's old name must show an ADR, not what a search for its words finds."""
 
     def is_shown(path: str) -> bool:
@@ -224,7 +224,9 @@ def test_data_of_an_earlier_version_opens(earlier: tuple[str, Address]) -> None:
 
 
 @pytest.mark.cluster
-def test_users_and_databases_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+def test_data_of_an_earlier_version_keeps_its_users_and_databases(
+    earlier: tuple[str, Address],
+) -> None:
     commit, address = earlier
     if commit == "4b0cb43":
         pytest.skip("it had neither")
@@ -238,7 +240,7 @@ def test_users_and_databases_of_an_earlier_version_are_there(earlier: tuple[str,
 
 
 @pytest.mark.cluster
-def test_collections_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+def test_data_of_an_earlier_version_keeps_its_collections(earlier: tuple[str, Address]) -> None:
     commit, address = earlier
     if commit in ("4b0cb43", "e7266ee"):
         pytest.skip("it had none")
@@ -260,7 +262,7 @@ def test_collections_of_an_earlier_version_are_there(earlier: tuple[str, Address
 
 
 @pytest.mark.cluster
-def test_settings_scripts_and_selectors_of_an_earlier_version_are_there(
+def test_data_of_an_earlier_version_keeps_its_settings_scripts_and_acl_selectors(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -280,7 +282,7 @@ def test_settings_scripts_and_selectors_of_an_earlier_version_are_there(
 
 
 @pytest.mark.cluster
-def test_released_entries_of_an_earlier_version_are_there(
+def test_data_of_an_earlier_version_keeps_pending_stream_entries_without_a_consumer(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -292,7 +294,7 @@ def test_released_entries_of_an_earlier_version_are_there(
 
 
 @pytest.mark.cluster
-def test_rules_of_an_earlier_version_are_there_and_its_pause_has_ended(
+def test_data_of_an_earlier_version_keeps_subcommand_acl_rules_and_is_not_paused(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -305,7 +307,9 @@ def test_rules_of_an_earlier_version_are_there_and_its_pause_has_ended(
 
 
 @pytest.mark.cluster
-def test_rule_for_the_proxy_of_an_earlier_version_is_there(earlier: tuple[str, Address]) -> None:
+def test_data_of_an_earlier_version_keeps_the_acl_rule_for_the_proxy(
+    earlier: tuple[str, Address],
+) -> None:
     commit, address = earlier
     if commit in COMMITS[:6]:
         pytest.skip("it had none")
@@ -316,7 +320,9 @@ def test_rule_for_the_proxy_of_an_earlier_version_is_there(earlier: tuple[str, A
 
 
 @pytest.mark.cluster
-def test_rules_for_libraries_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
+def test_data_of_an_earlier_version_keeps_the_acl_rules_for_client_libraries(
+    earlier: tuple[str, Address],
+) -> None:
     commit, address = earlier
     if commit in COMMITS[:7]:
         pytest.skip("it had none")
@@ -327,7 +333,9 @@ def test_rules_for_libraries_of_an_earlier_version_are_there(earlier: tuple[str,
 
 
 @pytest.mark.parametrize("commit", COMMITS[7:])
-def test_data_of_level_11_has_rows_under_a_range_tombstone(commit: str, tmp_path: Path) -> None:
+def test_data_fixture_of_feature_level_11_has_rows_under_a_range_tombstone(
+    commit: str, tmp_path: Path
+) -> None:
     unpack(commit, tmp_path)
     with closing(sqlite3.connect(tmp_path / "node1" / "state.db")) as connection:
         assert cleared_databases(connection) == [5]
@@ -386,7 +394,7 @@ def has(answer: dict[str, Any], fields: str) -> bool:
 
 
 @pytest.mark.cluster
-def test_answers_to_lines_have_all_fields_that_were_offered(node: Address) -> None:
+def test_text_protocol_replies_keep_all_released_fields(node: Address) -> None:
     def is_answered(what: str) -> bool:
         line, _, fields = what.partition(" -> ")
         return has(ask(node, line), fields)
@@ -395,7 +403,7 @@ def test_answers_to_lines_have_all_fields_that_were_offered(node: Address) -> No
 
 
 @pytest.mark.cluster
-def test_monitoring_finds_all_that_was_offered(
+def test_released_http_paths_metrics_and_status_fields_still_exist(
     single: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site = f"http://127.0.0.1:{single.node('node1').http_port}"
@@ -415,7 +423,7 @@ def test_monitoring_finds_all_that_was_offered(
 
 
 @pytest.mark.cluster
-def test_subcommands_that_were_offered_are_there(node: Address) -> None:
+def test_released_subcommands_still_exist(node: Address) -> None:
     def are_there(what: str) -> bool:
         name, *args = what.split()
         if name == "ONCE":  # it is for programs, and has no HELP of its own
@@ -428,7 +436,7 @@ def test_subcommands_that_were_offered_are_there(node: Address) -> None:
 
 
 @pytest.mark.cluster
-def test_exit_statuses_are_those_that_were_offered(tmp_path: Path) -> None:
+def test_released_exit_statuses_are_unchanged(tmp_path: Path) -> None:
     """DATA is the directory of a node1, EMPTY an empty one."""
     unpack(COMMITS[0], tmp_path)
     places = {"DATA": str(tmp_path / "node1"), "EMPTY": str(tmp_path / "none")}

@@ -44,12 +44,12 @@ def differing_entries(log: Path) -> Iterator[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("log", SAMPLED_LOGS, ids=lambda log: log.name)
-def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
+def test_replaying_the_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
     assert next(differing_entries(log), None) is None
 
 
 @pytest.mark.slow
-def test_log_of_level_9_has_each_kind_of_refusal() -> None:
+def test_recorded_log_of_feature_level_9_covers_each_kind_of_oom_refusal() -> None:
     """At that level a transaction goes on after an OOM, and a session caches it."""
     store, found = KeyValueStore(), set()
     for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
@@ -71,7 +71,7 @@ def test_log_of_level_9_has_each_kind_of_refusal() -> None:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("name", ["DECODED_BYTES_MAX", "ATOMIC_REFUSALS_LEVEL"])
-def test_log_of_level_10_shows_a_change_of_what_that_level_added(
+def test_log_replay_detects_a_changed_constant_of_feature_level_10(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = next(each for each in (bulk_load, store_module) if hasattr(each, name))
@@ -80,7 +80,7 @@ def test_log_of_level_10_shows_a_change_of_what_that_level_added(
     assert next(differing_entries(HERE / "87558be4.log.xz"), None) is not None
 
 
-def test_log_of_level_11_shows_whether_the_upgrade_keeps_the_old_default_user(
+def test_log_replay_detects_a_change_in_how_level_11_upgrades_the_default_user(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store_module, "PASSWORD_SOURCES_LEVEL", 12)
@@ -93,7 +93,7 @@ def test_log_of_level_11_shows_whether_the_upgrade_keeps_the_old_default_user(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("name", [name for name in vars(block_constants) if name.isupper()])
-def test_recorded_log_shows_any_change_of_the_layout(
+def test_log_replay_detects_any_changed_block_layout_constant(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries._intern_layout_cached.cache_clear()
@@ -113,7 +113,7 @@ def test_recorded_log_shows_any_change_of_the_layout(
     assert differs
 
 
-def test_constants_that_decide_whether_a_command_gets_oom_are_those_of_level_9():
+def test_memory_accounting_constants_are_unchanged_since_feature_level_9():
     """The recorded log would not show a small change of each."""
     assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
         "KEY_OVERHEADS": (140, 0, 30),

@@ -30,7 +30,7 @@ def node(commit: str) -> Node:
 
 @pytest.mark.parametrize("commit", COMMITS)
 @simulated
-def test_session_of_an_earlier_version_goes_on(node: Node, commit: str) -> None:
+def test_session_of_an_earlier_version_still_deduplicates_writes(node: Node, commit: str) -> None:
     """A write whose answer was lost in the upgrade is done once. Sessions of 4b0cb43 may have ended."""
     with LineConnection(node.address) as connection:
         do = f"SESSION DO {connection.ask('GET session')['value']}"
@@ -43,7 +43,7 @@ def test_session_of_an_earlier_version_goes_on(node: Node, commit: str) -> None:
 
 @pytest.mark.parametrize("commit", COMMITS[4:])
 @simulated
-def test_batch_session_of_an_earlier_version_goes_on(node: Node) -> None:
+def test_batch_session_of_an_earlier_version_still_deduplicates_writes(node: Node) -> None:
     """A write whose reply was lost in the upgrade is not repeated."""
     with RespConnection(node.address) as connection:
         batch = connection.ask("GET", "batch")

@@ -42,7 +42,7 @@ def payloads():
 
 
 @pytest.mark.slow
-def test_stream_has_the_checksum_of_0_7_0():
+def test_replication_stream_has_the_same_checksum_as_in_0_7_0():
     store = KeyValueStore()
     store.stream = ReplicaStream(b"id")
     store.local.observers = [StreamWriter(SimpleNamespace(store=store), lambda: None)]

@@ -186,13 +186,13 @@ def shell_blocks(version: str = "today") -> dict[str, list[Example]]:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("page", shell_blocks())
-def test_commands_of_a_page_succeed_from_top_to_bottom(terminal: Terminal, page: str) -> None:
+def test_shell_commands_of_each_manual_page_succeed_in_order(terminal: Terminal, page: str) -> None:
     type_page(terminal, shell_blocks()[page])
 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sampled(RUN_BY_PAGE))
-def test_commands_of_a_released_page_that_has_changed_still_succeed(
+def test_shell_commands_of_released_manual_pages_still_succeed(
     tmp_path_factory: pytest.TempPathFactory, version: str
 ) -> None:
     assert shell_blocks(version)
@@ -217,7 +217,7 @@ def type_page(terminal: Terminal, blocks: list[Example]) -> None:
         assert not FAILURE.search(output), f"{text}\n{output}"
 
 
-def test_every_preparation_has_its_block() -> None:
+def test_every_doc_test_setup_step_matches_a_code_block_of_the_manual() -> None:
     pages = shell_blocks(), shell_blocks("0.10.0")
 
     assert [

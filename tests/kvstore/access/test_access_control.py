@@ -86,7 +86,7 @@ def acl(server: TCPServer, *args: str) -> Any:
 
 @pytest.mark.parametrize("rules", [b"on #" + b"0" * 64, b"off nopass"])
 @pytest.mark.parametrize("has_caught_up", [False, True])
-def test_client_that_got_in_before_its_node_knew_the_password_is_disconnected(
+def test_client_admitted_before_its_node_knew_the_password_is_disconnected(
     tmp_path: Path, rules: bytes, has_caught_up: bool
 ) -> None:
     """One that was there before the password was set stays logged in, as in Redis."""
@@ -111,7 +111,7 @@ def test_client_that_got_in_before_its_node_knew_the_password_is_disconnected(
 @pytest.mark.parametrize(
     ("rules", "stays"), [("resetpass >new", False), ("off", False), (">new", True)]
 )
-def test_client_that_got_in_before_its_node_knew_of_a_revocation_is_disconnected(
+def test_client_admitted_before_its_node_knew_of_a_revocation_is_disconnected(
     tmp_path: Path, rules: str, stays: bool
 ) -> None:
     """After a crash, the saved state may have a password that the log removes."""
@@ -132,7 +132,7 @@ def test_client_that_got_in_before_its_node_knew_of_a_revocation_is_disconnected
 
 
 @pytest.mark.parametrize("request_line", ["AUTH ann pw", "HELLO 2 AUTH ann pw"])
-def test_user_when_another_node_has_just_set_it_then_it_can_log_in(
+def test_user_just_created_at_another_node_can_log_in(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, request_line: str
 ) -> None:
     _set_ann_at_another_node(server, monkeypatch)
@@ -147,7 +147,7 @@ def test_user_when_another_node_has_just_set_it_then_it_can_log_in(
     ["GETUSER ann", "DRYRUN ann GET k", "LIST", "USERS"],
     ids=lambda line: line.split()[0],
 )
-def test_user_when_another_node_has_just_set_it_then_it_is_shown(
+def test_acl_commands_see_a_user_just_created_at_another_node(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     _set_ann_at_another_node(server, monkeypatch)
@@ -157,7 +157,7 @@ def test_user_when_another_node_has_just_set_it_then_it_is_shown(
     assert shown == "OK" or len(shown) >= 2
 
 
-def test_client_list_when_the_name_of_a_user_is_no_text_then_it_is_shown(
+def test_client_list_escapes_a_user_name_that_is_not_utf_8(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", b"ann\xff", "on", "nopass", "+@all")  # type: ignore[arg-type]
@@ -203,7 +203,7 @@ def _set_ann_at_another_node(server: TCPServer, monkeypatch: pytest.MonkeyPatch)
 # ---- Users ---------------------------------------------------------------------------------------
 
 
-def test_user_when_set_then_it_logs_in_and_may_do_just_what_its_rules_say(server: TCPServer):
+def test_acl_user_may_do_exactly_what_its_rules_allow(server: TCPServer):
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+get", "+set", "+memory|stats")
     ann = client(server, "ann", "pw")
     assert ann.set("a:1", "x")
@@ -221,7 +221,7 @@ def test_user_when_set_then_it_logs_in_and_may_do_just_what_its_rules_say(server
     assert found >= {("key", "b"), ("command", "incrby"), ("auth", "AUTH")}
 
 
-def test_user_when_it_may_not_copy_all_data_then_error_names_the_missing_permission(
+def test_denied_sync_says_that_it_needs_permission_to_read_all_keys(
     server: TCPServer,
 ):
     """Such a request names no key, so an error about a key would be confusing."""
@@ -230,7 +230,7 @@ def test_user_when_it_may_not_copy_all_data_then_error_names_the_missing_permiss
         client(server, "ann", "pw").execute_command("SYNC")  # type: ignore[no-untyped-call]
 
 
-def test_user_when_it_changes_then_its_open_connections_follow(server: TCPServer):
+def test_acl_change_applies_to_open_connections(server: TCPServer):
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all", "&*")
     with client(server, "ann", "pw") as ann:
         assert ann.set("k", "v")
@@ -242,7 +242,7 @@ def test_user_when_it_changes_then_its_open_connections_follow(server: TCPServer
             ann.get("k")
 
 
-def test_user_when_it_deletes_itself_then_gets_the_reply_before_the_connection_closes(
+def test_user_that_deletes_itself_gets_the_reply_before_being_disconnected(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+acl", "+ping")
@@ -269,7 +269,7 @@ def test_user_when_it_deletes_itself_then_gets_the_reply_before_the_connection_c
     ],
 )
 @pytest.mark.slow
-def test_rule_when_not_all_members_know_it_then_is_refused(
+def test_acl_rule_is_refused_until_all_members_support_it(
     tmp_path: Path, rules: str, level: int
 ) -> None:
     """An older node would ignore it, or the selector around it."""
@@ -283,7 +283,7 @@ def test_rule_when_not_all_members_know_it_then_is_refused(
         acl(server, "SETUSER", "ann", *rules.split())
 
 
-def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_all_logins(
+def test_acl_rules_are_parsed_outside_the_global_login_lock(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     locked: list[bool] = []
@@ -303,7 +303,7 @@ def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_al
     assert locked == [False, False]
 
 
-def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServer) -> None:
+def test_acl_log_marks_a_denial_inside_multi(server: TCPServer) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+multi")
     client = RawClient(server)
     client.send_lines("AUTH ann pw", "GET a", "MULTI", "GET a")
@@ -323,7 +323,7 @@ def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServ
         ("MONITOR", "-monitor"),
     ],
 )
-def test_subscriber_when_it_loses_the_permission_then_is_disconnected(
+def test_subscriber_that_loses_its_permission_is_disconnected(
     server: TCPServer, request_: str, rule: str
 ) -> None:
     """One that may still listen goes on."""
@@ -346,7 +346,7 @@ def test_subscriber_when_it_loses_the_permission_then_is_disconnected(
     assert b"secret" not in heard
 
 
-def test_subscriber_when_its_user_changes_just_before_it_subscribes_then_is_disconnected(
+def test_subscriber_whose_permission_is_revoked_during_subscribe_is_disconnected(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its request was allowed a moment ago."""
@@ -364,7 +364,7 @@ def test_subscriber_when_its_user_changes_just_before_it_subscribes_then_is_disc
     assert client.file.read() == b""
 
 
-def test_request_when_it_takes_the_fast_path_then_the_rules_apply_too(server: TCPServer) -> None:
+def test_acl_rules_apply_to_fast_path_requests(server: TCPServer) -> None:
     """Fast-path requests on an idle connection are read by another thread."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+get", "+set")
     client = ann_on(server)
@@ -373,7 +373,7 @@ def test_request_when_it_takes_the_fast_path_then_the_rules_apply_too(server: TC
         assert client.file.readline().startswith(b"-NOPERM")
 
 
-def test_transaction_when_the_user_loses_a_permission_before_exec_then_nothing_is_executed(
+def test_exec_runs_nothing_if_a_permission_was_revoked_after_queuing(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
@@ -387,7 +387,7 @@ def test_transaction_when_the_user_loses_a_permission_before_exec_then_nothing_i
 
 
 @pytest.mark.slow
-def test_script_when_a_user_runs_it_then_it_may_do_no_more_than_the_user(server: TCPServer):
+def test_script_is_limited_to_its_users_permissions(server: TCPServer):
     pytest.importorskip("lupa")
     rules = ("on", ">pw", "~a:*", "+get", "+eval")
     acl(server, "SETUSER", "ann", *rules)
@@ -420,7 +420,7 @@ def test_script_when_a_user_runs_it_then_it_may_do_no_more_than_the_user(server:
         ("'get', {}", "Lua redis lib command arguments must be strings or integers"),
     ],
 )
-def test_script_that_asks_what_its_user_may_do(
+def test_acl_check_cmd_in_a_script_answers_as_in_redis(
     server: TCPServer, command: str, answer: str
 ) -> None:
     """As in Redis 7.0.15."""
@@ -437,7 +437,7 @@ def test_script_that_asks_what_its_user_may_do(
 
 
 @pytest.mark.slow
-def test_script_when_its_user_is_deleted_after_the_check_then_it_may_do_nothing(
+def test_script_cannot_write_if_its_user_is_deleted_after_the_permission_check(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("lupa")
@@ -456,7 +456,7 @@ def test_script_when_its_user_is_deleted_after_the_check_then_it_may_do_nothing(
 
 
 @pytest.mark.slow
-def test_script_when_it_has_broken_out_of_lua_then_it_still_writes_only_what_its_user_may(
+def test_script_that_escapes_the_lua_sandbox_cannot_write_forbidden_keys(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node checks again what the process wants to write."""
@@ -474,13 +474,13 @@ def test_script_when_it_has_broken_out_of_lua_then_it_still_writes_only_what_its
     assert client(server).keys() == ["a:1"]
 
 
-def test_log_when_users_are_set_then_it_holds_no_password(node: PromptNode, server: TCPServer):
+def test_raft_log_contains_no_plaintext_password(node: PromptNode, server: TCPServer):
     acl(server, "SETUSER", "ann", "on", ">open-sesame", "+@all")
     assert any(b"ann" in entry for entry in node.entries)
     assert not any(b"open-sesame" in entry for entry in node.entries)
 
 
-def test_monitor_when_passwords_are_sent_then_it_does_not_show_them(server: TCPServer):
+def test_monitor_hides_passwords(server: TCPServer):
     with client(server).monitor() as monitor:  # type: ignore[no-untyped-call]
         acl(server, "SETUSER", "ann", "on", ">open-sesame", "+@all")
         client(server, "ann", "open-sesame").ping()
@@ -500,7 +500,7 @@ def test_monitor_when_passwords_are_sent_then_it_does_not_show_them(server: TCPS
 # ---- The password file ---------------------------------------------------------------------------
 
 
-def test_password_file_when_given_then_clients_need_a_password_of_it(tmp_path: Path):
+def test_clients_need_a_password_that_is_currently_in_the_password_file(tmp_path: Path):
     passwords = tmp_path / "passwords"
     # As an editor on Windows may save it.
     passwords.write_bytes(b"\xef\xbb\xbfnew \r\nold\r\n  \r\n")
@@ -522,7 +522,7 @@ def test_password_file_when_given_then_clients_need_a_password_of_it(tmp_path: P
 
 
 @pytest.mark.parametrize("rules", ["-flushall", "on", "reset {listed}"])
-def test_password_file_when_default_is_changed_then_its_passwords_are_not_stored(
+def test_acl_setuser_default_does_not_persist_the_password_files_passwords(
     guarded: TCPServer, tmp_path: Path, rules: str
 ) -> None:
     with client(guarded, password="pw") as admin:
@@ -547,7 +547,7 @@ def test_password_file_when_default_is_changed_then_its_passwords_are_not_stored
     ],
     ids=["password", "hash"],
 )
-def test_password_file_when_a_command_would_remove_its_password_then_is_refused(
+def test_command_cannot_remove_a_password_of_the_password_file(
     guarded: TCPServer, line: list[str]
 ) -> None:
     """OK would say that the password has ended."""
@@ -556,7 +556,7 @@ def test_password_file_when_a_command_would_remove_its_password_then_is_refused(
         client(guarded, password="pw").execute_command(*line)
 
 
-def test_password_file_when_it_changes_while_a_user_is_looked_up_then_the_old_one_is_void(
+def test_password_file_reload_during_a_user_lookup_revokes_the_old_password(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     passwords = tmp_path / "passwords"
@@ -578,7 +578,7 @@ def test_password_file_when_it_changes_while_a_user_is_looked_up_then_the_old_on
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_denials_when_several_threads_record_them_at_once_then_none_fails(
+def test_acl_denials_can_be_recorded_from_several_threads_at_once(
     server: TCPServer,
 ) -> None:
     """The event loop records denials too."""
@@ -594,7 +594,7 @@ def test_denials_when_several_threads_record_them_at_once_then_none_fails(
             future.result()
 
 
-def test_line_when_nobody_has_logged_in_then_only_auth_is_answered(guarded: TCPServer):
+def test_text_protocol_requires_auth_before_get(guarded: TCPServer):
     with LineConnection(guarded.socket.getsockname()) as connection:
         assert connection.ask("GET k")["code"] == "AUTH"
         assert connection.ask("AUTH wrong")["code"] == "AUTH"
@@ -602,7 +602,7 @@ def test_line_when_nobody_has_logged_in_then_only_auth_is_answered(guarded: TCPS
         assert connection.ask("GET k")["status"] == "NOT_FOUND"
 
 
-def test_request_when_it_is_large_then_only_users_may_send_it(guarded: TCPServer) -> None:
+def test_large_request_is_accepted_only_after_login(guarded: TCPServer) -> None:
     """Memory is for those who have logged in."""
     large = encode_request([b"SET", b"k", bytes(20_000)])
     with connect_to(guarded) as sock:
@@ -617,7 +617,7 @@ def test_request_when_it_is_large_then_only_users_may_send_it(guarded: TCPServer
 
 @pytest.mark.slow
 @pytest.mark.parametrize("speaks_tls", [False, True])
-def test_unauthenticated_clients_when_many_are_idle_then_users_can_still_connect(
+def test_idle_unauthenticated_clients_cannot_lock_out_users(
     tmp_path: Path, speaks_tls: bool
 ) -> None:
     passwords = tmp_path / "passwords"
@@ -639,7 +639,7 @@ def test_unauthenticated_clients_when_many_are_idle_then_users_can_still_connect
         eventually(lambda: len(client_threads() - before) <= 5, "those that were cut off are gone")
 
 
-def test_unauthenticated_clients_when_many_guess_passwords_then_connection_limit_holds(
+def test_connection_limit_holds_while_many_clients_guess_passwords(
     server: TCPServer,
 ) -> None:
     """Each guess waits for long. Whoever is cut off then must not wait on, and nobody is cut twice."""
@@ -665,7 +665,7 @@ def client_threads() -> set[threading.Thread]:
 # ---- TLS -----------------------------------------------------------------------------------------
 
 
-def test_request_when_it_comes_with_the_end_of_the_handshake_then_it_is_answered(
+def test_request_sent_with_the_end_of_the_tls_handshake_is_answered(
     tmp_path: Path,
 ) -> None:
     """Clients that have just connected do not wait before they ask."""
@@ -693,7 +693,7 @@ def test_request_when_it_comes_with_the_end_of_the_handshake_then_it_is_answered
 
 
 @pytest.mark.slow
-def test_client_when_it_has_to_show_a_certificate_then_only_one_with_it_gets_in(
+def test_tls_auth_clients_admits_only_clients_with_a_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a client may come from another host, without a password."""
@@ -717,7 +717,7 @@ def test_client_when_it_has_to_show_a_certificate_then_only_one_with_it_gets_in(
 # ---- Unauthenticated clients ---------------------------------------------------------------------
 
 
-def test_remote_client_when_there_is_no_password_then_is_refused(
+def test_node_without_a_password_refuses_remote_clients(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
@@ -725,7 +725,7 @@ def test_remote_client_when_there_is_no_password_then_is_refused(
         client(server).get("k")
 
 
-def test_remote_client_when_protected_mode_is_off_then_only_a_password_keeps_it_out(
+def test_remote_client_is_admitted_without_protected_mode_until_a_password_is_set(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
@@ -739,7 +739,7 @@ def test_remote_client_when_protected_mode_is_off_then_only_a_password_keeps_it_
     assert first_reply(server, "GET k").startswith(b"-NOAUTH")
 
 
-def test_single_node_with_a_password_admits_a_remote_nopass_user_but_no_disabled_command(
+def test_only_a_single_node_with_a_password_admits_a_remote_nopass_user(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     acl(server, "SETUSER", "quota", "on", "nopass", "~*", "+@all")
@@ -757,7 +757,7 @@ def test_single_node_with_a_password_admits_a_remote_nopass_user_but_no_disabled
         client(server, password="pw").execute_command("DELETE", "k")
 
 
-def test_line_that_is_not_imported_admits_no_more_than_the_open_user(
+def test_unimported_acl_file_line_grants_no_more_than_the_stored_nopass_user(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     acl(server, "SETUSER", "app", "on", "nopass", "~*", "+get")
@@ -792,7 +792,7 @@ def first_reply(server: TCPServer, request_: str) -> bytes:
         return replies.readline()
 
 
-def test_unauthenticated_client_when_it_sends_sentinel_queries_then_is_answered(
+def test_sentinel_queries_need_no_login_by_default(
     guarded: TCPServer,
 ) -> None:
     """Most applications configure their password for the data connection only."""
@@ -810,13 +810,13 @@ def test_unauthenticated_client_when_it_sends_sentinel_queries_then_is_answered(
     ],
 )
 @pytest.mark.slow
-def test_unauthenticated_client_when_it_sends_other_commands_then_is_refused(
+def test_unauthenticated_client_gets_noauth_for_non_sentinel_commands(
     guarded: TCPServer, request_: str
 ) -> None:
     assert first_reply(guarded, request_).startswith(b"-NOAUTH")
 
 
-def test_unauthenticated_client_when_sentinel_auth_is_set_then_sentinel_queries_are_refused(
+def test_sentinel_auth_makes_sentinel_queries_require_a_login(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "passwords").write_text("pw\n")
@@ -826,7 +826,7 @@ def test_unauthenticated_client_when_sentinel_auth_is_set_then_sentinel_queries_
             assert first_reply(server, question).startswith(b"-NOAUTH"), question
 
 
-def test_remote_client_when_it_sends_sentinel_queries_then_the_node_must_have_a_password(
+def test_node_without_a_password_denies_remote_sentinel_queries(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node without one serves its own host alone."""
@@ -835,7 +835,7 @@ def test_remote_client_when_it_sends_sentinel_queries_then_the_node_must_have_a_
         assert first_reply(server, question).startswith(b"-DENIED"), question
 
 
-def test_unauthenticated_client_when_it_sends_much_then_is_asked_to_log_in(
+def test_oversized_request_before_login_gets_an_error_that_says_to_log_in(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "default", ">pw")
@@ -846,7 +846,7 @@ def test_unauthenticated_client_when_it_sends_much_then_is_asked_to_log_in(
         )
 
 
-def test_unauthenticated_client_when_it_invents_commands_then_they_share_one_counter(
+def test_unknown_commands_of_an_unauthenticated_client_share_one_counter(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each name that is kept takes memory, and names cost nothing."""
@@ -864,11 +864,11 @@ def test_unauthenticated_client_when_it_invents_commands_then_they_share_one_cou
     ("host", "expected"),
     [("127.0.0.1", True), ("::1", True), ("::ffff:127.0.0.1", True), ("10.0.0.1", False)],
 )
-def test_address_when_it_is_loopback_then_it_is_known(host: str, expected: bool):
+def test_is_loopback_recognizes_only_loopback_addresses(host: str, expected: bool):
     assert is_loopback(host) is expected
 
 
-def test_password_guesses_when_repeated_then_are_rate_limited() -> None:
+def test_repeated_password_guesses_are_rate_limited() -> None:
     """It does not matter over how many connections they come. Beyond a few none may wait."""
     now_s = 100.0
     guesses, whose = AuthThrottle(Clock(lambda: now_s)), ("10.0.0.1", "ann")
@@ -889,7 +889,7 @@ def test_password_guesses_when_repeated_then_are_rate_limited() -> None:
     assert guesses.reserve_attempt(whose, "right") == 0
 
 
-def test_guesser_when_it_logs_in_as_somebody_else_then_its_guesses_still_count(
+def test_login_as_another_user_does_not_reset_the_password_rate_limit(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a user of its own it could try as often as it liked."""
@@ -914,7 +914,7 @@ def test_guesser_when_it_logs_in_as_somebody_else_then_its_guesses_still_count(
     raw.expect("+OK")
 
 
-def test_guesser_when_it_makes_up_names_then_one_count_has_them_all(server: TCPServer) -> None:
+def test_guesses_for_unknown_user_names_share_one_rate_limit(server: TCPServer) -> None:
     """Else they would take memory, or push out the count of a real user."""
     client = RawClient(server)
     for number in range(AUTH_FAILURES_FREE):
@@ -925,7 +925,7 @@ def test_guesser_when_it_makes_up_names_then_one_count_has_them_all(server: TCPS
 
 
 @pytest.mark.slow
-def test_change_when_a_client_logs_in_meanwhile_then_it_has_the_new_rules(server: TCPServer):
+def test_client_that_logs_in_during_an_acl_change_gets_the_new_rules(server: TCPServer):
     """Whoever logs in just then must not keep the old ones."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
 
@@ -946,7 +946,7 @@ def test_change_when_a_client_logs_in_meanwhile_then_it_has_the_new_rules(server
 
 
 @pytest.mark.cluster
-def test_first_password_when_set_just_after_a_start_then_its_sender_stays_logged_in(
+def test_client_that_sets_the_first_password_right_after_startup_stays_logged_in(
     start: Callable[..., SingleNode],
 ) -> None:
     started = start()
@@ -987,7 +987,7 @@ def test_reports_name_a_key_only_to_a_user_who_may_read_it(
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
 
 
-def test_every_name_that_0_9_0_lacks_has_a_later_level() -> None:
+def test_every_acl_command_name_added_after_0_9_0_needs_a_later_feature_level() -> None:
     """An older member would drop a whole selector that names it. The count is that of 87558be4."""
     levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
 

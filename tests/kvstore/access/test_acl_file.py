@@ -44,14 +44,14 @@ def path(tmp_path: Path) -> Path:
         "\n# user old on >${PASSWORD}\n" + FILE.replace("user ", "USER "),
     ],
 )
-def test_file_gives_the_same_users_however_it_was_saved(path: Path, text: str) -> None:
+def test_acl_file_gives_the_same_users_however_an_editor_saved_it(path: Path, text: str) -> None:
     path.write_bytes(text.encode())
 
     assert is_acl_file(path)
     assert {line.user.name: line.user.text for line in read_acl_file(path)} == USERS
 
 
-def test_lines_of_the_manual_of_redis_for_sentinels_and_replicas_are_accepted(path: Path) -> None:
+def test_acl_file_accepts_the_documented_redis_rules_for_sentinels_and_replicas(path: Path) -> None:
     path.write_text(
         "user sentinel on >a allchannels +multi +slaveof +ping +exec +subscribe +config|rewrite "
         "+role +publish +info +client|setname +client|kill +script|kill\n"
@@ -89,7 +89,9 @@ def test_lines_of_the_manual_of_redis_for_sentinels_and_replicas_are_accepted(pa
         ("user admin on >hunter2", "line 2 has this user already"),
     ],
 )
-def test_wrong_line_is_named_without_its_password(path: Path, line: str, message: str) -> None:
+def test_acl_file_error_names_the_bad_line_but_not_its_password(
+    path: Path, line: str, message: str
+) -> None:
     path.write_bytes(f"{FILE}\n{line}\n".encode(errors="surrogateescape"))
 
     with pytest.raises(AclFileError) as raised:
@@ -100,7 +102,7 @@ def test_wrong_line_is_named_without_its_password(path: Path, line: str, message
     assert "hunter2" not in str(raised.value)
 
 
-def test_error_lists_the_first_wrong_lines(path: Path) -> None:
+def test_acl_file_error_lists_only_the_first_ten_bad_lines(path: Path) -> None:
     path.write_text("wrong\n" * 13)
 
     with pytest.raises(AclFileError, match=r"(?s)line 1: .*line 10: [^\n]*\n  and 3 more$"):
@@ -116,7 +118,9 @@ def test_error_lists_the_first_wrong_lines(path: Path) -> None:
     ],
     ids=["little", "big", "bare"],
 )
-def test_file_in_utf_16_is_recognised_and_refused(path: Path, data: bytes, message: str) -> None:
+def test_acl_file_in_utf_16_is_recognised_and_refused(
+    path: Path, data: bytes, message: str
+) -> None:
     path.write_bytes(data)
 
     assert is_acl_file(path)
@@ -124,7 +128,7 @@ def test_file_in_utf_16_is_recognised_and_refused(path: Path, data: bytes, messa
         read_acl_file(path)
 
 
-def test_file_that_is_missing_empty_or_a_directory_is_refused(path: Path) -> None:
+def test_acl_file_that_is_missing_empty_or_a_directory_is_refused(path: Path) -> None:
     with pytest.raises(AclFileError, match="No such file"):
         read_acl_file(path)
     with pytest.raises(AclFileError, match="Is a directory"):
@@ -135,7 +139,7 @@ def test_file_that_is_missing_empty_or_a_directory_is_refused(path: Path) -> Non
 
 
 @pytest.mark.parametrize("data", [b'{"key": "user 1"}\n', b"REDIS0011", b"", b"user,name\n"])
-def test_other_files_are_no_acl_files(path: Path, data: bytes) -> None:
+def test_other_files_are_not_mistaken_for_acl_files(path: Path, data: bytes) -> None:
     path.write_bytes(data)
 
     assert not is_acl_file(path)

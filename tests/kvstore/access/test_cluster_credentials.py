@@ -47,7 +47,7 @@ def await_problems(cluster: Cluster, login: str, code: str, words: str | None) -
     eventually(is_right, f"{code} says {words}", explain=lambda: str(texts()))
 
 
-def test_password_when_one_node_still_takes_it_then_that_node_is_named(tmp_path: Path) -> None:
+def test_health_check_names_the_node_whose_passwords_differ(tmp_path: Path) -> None:
     shared, own = tmp_path / "shared", tmp_path / "own"
     shared.write_text("new\nold\n")
     own.write_text("new\nold\n")
@@ -81,7 +81,7 @@ def test_password_when_one_node_still_takes_it_then_that_node_is_named(tmp_path:
         ("user default off\nuser ops on nopass ~* &* +@all\n", "ops any"),
     ],
 )
-def test_acl_file_when_it_closes_an_open_node_then_its_own_login_works(
+def test_password_added_to_the_acl_file_of_an_open_node_works_after_a_restart(
     tmp_path: Path, lines: str, login: str
 ) -> None:
     (path := tmp_path / "users.acl").write_text("user default on nopass ~* &* +@all\n")
@@ -98,7 +98,7 @@ def test_acl_file_when_it_closes_an_open_node_then_its_own_login_works(
 
 
 @pytest.mark.parametrize("name", ["app", "default"])
-def test_password_of_a_deleted_acl_file_when_it_was_replaced_then_does_not_come_back(
+def test_replaced_password_of_a_deleted_acl_file_does_not_come_back(
     tmp_path: Path, name: str
 ) -> None:
     lines = f"{ADMIN}user {name} on {{}} ~* &* +@all\n".format
@@ -120,7 +120,7 @@ def test_password_of_a_deleted_acl_file_when_it_was_replaced_then_does_not_come_
         assert isinstance(ask(cluster, "node1", f"{name} leaked", "GET k"), KVError)
 
 
-def test_revoked_user_when_no_administrator_is_left_then_its_changed_line_does_not_admit_it(
+def test_edited_acl_file_does_not_readmit_a_revoked_user_even_without_an_admin(
     tmp_path: Path,
 ) -> None:
     (path := tmp_path / "users.acl").write_text("user app on >leaked ~a* +@all\n")
@@ -134,7 +134,7 @@ def test_revoked_user_when_no_administrator_is_left_then_its_changed_line_does_n
         assert isinstance(ask(cluster, "node1", "app leaked", "GET a"), KVError)
 
 
-def test_acl_file_when_it_is_edited_then_is_a_problem_until_the_users_follow(
+def test_edited_acl_file_is_reported_until_the_stored_users_match_it(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "users.acl"
@@ -163,7 +163,9 @@ def test_acl_file_when_it_is_edited_then_is_a_problem_until_the_users_follow(
 
 
 @pytest.mark.exhaustive
-def test_copy_when_old_nodes_still_run_then_is_named_and_can_be_removed(tmp_path: Path) -> None:
+def test_password_copied_by_old_nodes_is_reported_and_can_be_removed_mid_upgrade(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "password"
     path.write_text("kept\nleaked\n")
     released = older_program(tmp_path, "0.9.0")

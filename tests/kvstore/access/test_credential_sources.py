@@ -196,9 +196,7 @@ def play_second(node: Node, cell: Cell, login: str) -> None:
 
 @pytest.mark.parametrize("row", sample(CELLS, every=25, offset=16), ids=str)
 @simulated
-def test_password_when_another_source_follows_then_only_its_own_source_keeps_it(
-    node: Node, cell: Cell
-) -> None:
+def test_password_stays_valid_only_while_its_own_source_has_it(node: Node, cell: Cell) -> None:
     play_second(node, cell, play_first(node, cell))
 
 
@@ -208,7 +206,7 @@ def test_password_when_another_source_follows_then_only_its_own_source_keeps_it(
     ids=str,
 )
 @simulated
-def test_password_when_0_9_0_has_copied_it_then_the_upgrade_removes_the_copy(
+def test_upgrade_removes_the_password_copies_that_0_9_0_stored(
     node: Node, released: str, cell: Cell
 ) -> None:
     node.release = released
@@ -226,7 +224,7 @@ RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpa
 @provokes(Code.PASSWORD_COPIED)
 @pytest.mark.parametrize("cure", sample([RESET, "ACL SETUSER default >old"], every=2, offset=1))
 @simulated
-def test_copy_when_it_has_left_its_file_before_the_upgrade_then_is_a_problem_until_decided(
+def test_stale_password_copy_from_0_9_0_is_reported_until_kept_or_removed(
     node: Node, released: str, cure: str
 ) -> None:
     node.release = released
@@ -260,7 +258,7 @@ def logins(node: Node, *tried: str) -> list[str]:
 
 @pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
 @simulated
-def test_restart_applies_the_lines_that_have_changed_and_leaves_other_users(
+def test_restart_applies_changed_acl_lines_and_leaves_other_users_alone(
     node: Node, source: str
 ) -> None:
     restart_with_users(node, source, gone="a", edited="a", same="a", deleted="a")
@@ -279,7 +277,7 @@ def test_restart_applies_the_lines_that_have_changed_and_leaves_other_users(
 
 @pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
 @simulated
-def test_upgrade_applies_the_lines_and_brings_back_nothing_that_a_command_has_removed(
+def test_upgrade_applies_acl_lines_without_reviving_removed_users_or_passwords(
     node: Node, released: str, source: str
 ) -> None:
     node.release = released
@@ -300,7 +298,7 @@ def test_upgrade_applies_the_lines_and_brings_back_nothing_that_a_command_has_re
 
 
 @simulated
-def test_upgrade_when_all_lines_were_removed_as_needless_then_the_node_stays_closed(
+def test_node_still_requires_a_password_if_all_user_lines_are_removed_in_an_upgrade(
     node: Node, released: str
 ) -> None:
     node.release = released
@@ -320,7 +318,7 @@ def test_upgrade_when_all_lines_were_removed_as_needless_then_the_node_stays_clo
 
 
 @simulated
-def test_member_that_restarts_without_join_changes_no_user_of_its_cluster(node: Node) -> None:
+def test_member_restarted_without_the_join_flag_changes_no_acl_user(node: Node) -> None:
     restart_with_users(node, "user-line", default="a", app="a")
     other = node.cluster.add_node()
     restart_with_conf(other, flags=["--node-id=other", f"--join={node.host}:{node.port}"])

@@ -101,7 +101,7 @@ def import_users(source_port: int, port: int, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_users_when_imported_then_they_may_do_what_they_could(program: str, tmp_path: Path) -> None:
+def test_users_imported_from_redis_keep_their_permissions(program: str, tmp_path: Path) -> None:
     rng = random.Random(1)
     with (
         running(program, tmp_path) as source,

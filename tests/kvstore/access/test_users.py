@@ -62,7 +62,7 @@ def denial(who: User, request: str) -> Denial | None:
         ("(~b) clearselectors (allkeys +@all)", "off resetchannels -@all (~* resetchannels +@all)"),
     ],
 )
-def test_rules_when_applied_then_are_formatted_as_in_redis(rules: str, text: str):
+def test_acl_rules_are_formatted_as_in_redis(rules: str, text: str):
     assert user(rules).text == text
     assert parse_stored_user("ann", user(rules).stored_text) == user(rules)
 
@@ -89,12 +89,14 @@ def test_rules_when_applied_then_are_formatted_as_in_redis(rules: str, text: str
         ("SESSION DO 1 1 1 SET b:1 x", Denial("key", "b:1")),
     ],
 )
-def test_request_when_a_user_sends_it_then_the_rules_decide(request_: str, expected: Denial | None):
+def test_acl_rules_allow_or_deny_requests_by_command_key_and_channel(
+    request_: str, expected: Denial | None
+):
     ann = user("~a:* %R~b:* %W~w:* &c* +@read -get +set +config|get +@pubsub +session")
     assert denial(ann, request_) == expected
 
 
-def test_key_when_two_patterns_grant_one_permission_each_then_they_do_not_add_up() -> None:
+def test_read_and_write_permissions_of_different_key_patterns_do_not_add_up() -> None:
     ann = user("%R~app:* %W~app:log* +@all")
 
     assert denial(ann, "GET app:log1") is None
@@ -119,7 +121,7 @@ def test_key_when_two_patterns_grant_one_permission_each_then_they_do_not_add_up
         ("-@all", "AUTH pw", True),
     ],
 )
-def test_command_when_several_rules_cover_it_then_the_last_one_decides(
+def test_last_acl_rule_that_covers_a_command_wins(
     rules: str, request_: str, is_allowed: bool
 ) -> None:
     assert (denial(user(f"~* {rules}"), request_) is None) is is_allowed
@@ -127,7 +129,7 @@ def test_command_when_several_rules_cover_it_then_the_last_one_decides(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["~t{}:*", "&t{}:*", "+get|{}", "(~{})", ">{}"])
-def test_rules_when_there_are_ten_times_as_many_then_so_is_the_work(rule: str) -> None:
+def test_acl_parsing_work_is_linear_in_the_number_of_rules(rule: str) -> None:
     def steps(count: int) -> int:
         """How many lines of Python run."""
         rules = [rule.format(number).encode() for number in range(count)]
@@ -151,7 +153,7 @@ def test_rules_when_there_are_ten_times_as_many_then_so_is_the_work(rule: str) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["~{:0100}", "&{:0100}", "+get|{:0100}", "(~{:0100})", ">{}"])
-def test_rules_when_they_exceed_the_limit_then_the_rest_is_not_read(rule: str) -> None:
+def test_acl_parser_stops_reading_rules_at_the_size_limit(rule: str) -> None:
     rules = (rule.format(number).encode() for number in range(2000))
 
     with pytest.raises(BadRequestError, match="65536 bytes at most"):
@@ -160,12 +162,12 @@ def test_rules_when_they_exceed_the_limit_then_the_rest_is_not_read(rule: str) -
     assert len(list(rules)) > 1000
 
 
-def test_text_when_it_has_an_empty_subcommand_as_0_6_stored_it_then_it_means_the_command() -> None:
+def test_empty_subcommand_in_an_acl_rule_stored_by_0_6_means_the_whole_command() -> None:
     ann = parse_stored_user("ann", "on ~* +@all -get| (~* resetchannels -@all +get|)")
     assert ann.text == "on ~* resetchannels +@all -get (~* resetchannels -@all +get)"
 
 
-def test_request_when_just_a_first_argument_is_allowed_then_no_other():
+def test_acl_rule_for_a_first_argument_allows_only_that_argument():
     """Redis has that for commands without subcommands, though only to allow."""
     ann = user("+@connection -select +select|1")
     assert denial(ann, "SELECT 1") is None
@@ -194,7 +196,7 @@ def test_request_when_just_a_first_argument_is_allowed_then_no_other():
         ("EVAL_RO x 1 a", "%R~a"),
     ],
 )
-def test_request_when_a_user_may_just_read_or_write_then_each_key_needs_what_is_done_with_it(
+def test_each_key_needs_the_read_or_write_permission_that_its_command_uses(
     request_: str, rules: str
 ) -> None:
     assert denial(user(f"{rules} +@all"), request_) is None
@@ -206,7 +208,7 @@ def test_request_when_a_user_may_just_read_or_write_then_each_key_needs_what_is_
 
 
 @pytest.mark.parametrize("request_", ["EXISTS a", "TYPE a", "HEXISTS a f", "SCARD a", "WATCH a"])
-def test_request_when_it_asks_only_whether_a_key_is_there_then_any_use_of_the_key_will_do(
+def test_key_existence_check_needs_either_read_or_write_permission(
     request_: str,
 ) -> None:
     assert denial(user("%W~a +@all"), request_) is None
@@ -227,7 +229,7 @@ def test_request_when_it_asks_only_whether_a_key_is_there_then_any_use_of_the_ke
         ("PUBLISH a x", Denial("command", "publish")),
     ],
 )
-def test_selector_when_it_allows_a_request_alone_then_the_user_may_send_it(
+def test_request_is_allowed_if_one_acl_selector_allows_all_of_it(
     request_: str, expected: Denial | None
 ) -> None:
     ann = user("+mget ~a (+get %R~read) (+set %W~write) (+mget ~a ~b ~read)")
@@ -243,14 +245,14 @@ def test_selector_when_it_allows_a_request_alone_then_the_user_may_send_it(
         ("~a (~b)", b""),
     ],
 )
-def test_selector_when_it_does_not_allow_follow_then_its_keys_are_not_reported(
+def test_change_feed_omits_keys_of_acl_selectors_that_lack_the_follow_command(
     rules: str, keys: bytes
 ) -> None:
     ann = user(rules)
     assert bytes(key for key in b"abc" if ann.can_follow_key(bytes([key]))) == keys
 
 
-def test_sort_when_a_user_may_not_read_all_keys_then_it_shows_no_others():
+def test_sort_by_or_get_needs_permission_to_read_all_keys():
     """They follow from the elements, so nobody can tell which they are."""
     ann = user("~a %W~* +@all")
     for request in ("SORT a GET b*", "SORT_RO a BY b*->f"):
@@ -274,7 +276,7 @@ def test_sort_when_a_user_may_not_read_all_keys_then_it_shows_no_others():
         ("GEORADIUS a 1 1 5 km STOREDIST store", "a store"),
     ],
 )
-def test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_same(
+def test_key_extraction_is_not_confused_by_arguments_named_like_options(
     request_: str, keys: str
 ) -> None:
     argv = request_.encode().split()
@@ -305,17 +307,17 @@ def test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_sa
         ("(resetdbs)", "can't limit a user to some databases"),
     ],
 )
-def test_rule_when_it_is_wrong_then_the_error_says_why(rule: str, says: str):
+def test_invalid_acl_rule_gets_an_error_that_says_why(rule: str, says: str):
     with pytest.raises(BadRequestError, match=says) as failure:
         user(rule)
     assert "other" not in str(failure.value), "a password in an error"
 
 
-def test_command_when_it_exists_then_it_is_not_listed_as_missing():
+def test_no_implemented_command_is_listed_as_missing():
     assert not registry.COMMANDS.keys() & MISSING_TOP_LEVEL_COMMANDS.keys()
 
 
-def test_text_when_a_newer_version_wrote_it_then_the_rest_of_it_counts():
+def test_stored_acl_skips_unknown_commands_but_an_unknown_rule_disables_the_user():
     ann = parse_stored_user(
         "ann", "on ~* &* -@all +get +command-of-tomorrow (+command-of-tomorrow)"
     )
@@ -324,7 +326,7 @@ def test_text_when_a_newer_version_wrote_it_then_the_rest_of_it_counts():
     assert parse_stored_user("ann", "on ~* rule-of-tomorrow +@all") == new_user("ann")
 
 
-def test_patterns_when_a_user_has_many_then_they_are_compiled_once(
+def test_acl_patterns_are_compiled_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """To compile one takes a hundred times as long as to use it."""
@@ -342,7 +344,7 @@ def test_patterns_when_a_user_has_many_then_they_are_compiled_once(
     assert len(compiled) == 200
 
 
-def test_password_when_compared_then_only_the_right_one_fits():
+def test_user_accepts_only_its_exact_passwords():
     ann = user("on >pw >other")
     assert ann.has_password(b"pw")
     assert ann.has_password(b"other")
@@ -353,7 +355,7 @@ def test_password_when_compared_then_only_the_right_one_fits():
 @pytest.mark.parametrize(
     "request_", ["BACKUP", "HANDOVER READ b", "HANDOVER SCAN 0", "PSYNC ? -1", "SYNC"]
 )
-def test_request_when_it_copies_all_keys_then_a_user_needs_permission_to_read_them(
+def test_command_that_copies_all_data_needs_permission_to_read_all_keys(
     request_: str,
 ) -> None:
     assert denial(user("~a* %R~b* %W~* +@all"), request_) == Denial("key", "*")
@@ -361,7 +363,7 @@ def test_request_when_it_copies_all_keys_then_a_user_needs_permission_to_read_th
     assert denial(user("~* +@all -@dangerous"), request_) is not None
 
 
-def test_client_command_when_it_stops_others_then_it_is_for_operators() -> None:
+def test_client_pause_unblock_and_kill_are_in_the_dangerous_acl_category() -> None:
     for request_ in ("CLIENT PAUSE 1", "CLIENT UNPAUSE", "CLIENT UNBLOCK 1", "CLIENT KILL ID 1"):
         assert denial(user("+@all -@dangerous"), request_) is not None
 
@@ -402,7 +404,7 @@ def test_user_that_0_6_stored_keeps_its_permissions_even_after_a_change(
         ("-@all +get", ""),
     ],
 )
-def test_stored_text_names_delex_where_0_6_would_read_it_differently(
+def test_stored_acl_names_delex_explicitly_where_0_6_would_misread_the_rules(
     rules: str, added: str
 ) -> None:
     ann = user(rules)

@@ -77,7 +77,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Mock:
         ("sh -c 'cp $0 d; find d -exec rm {} +'", "sh -c 'cp $0 d; find d -exec rm {} +' PATH"),
     ],
 )
-def test_path_replaces_the_placeholder_in_any_argument_but_a_script_or_json(
+def test_backup_command_gets_the_path_placeholder_replaced_except_in_scripts_or_json(
     tmp_path: Path, run: Mock, command: str, expected: str
 ) -> None:
     (tmp_path / NEW).touch()
@@ -87,7 +87,7 @@ def test_path_replaces_the_placeholder_in_any_argument_but_a_script_or_json(
     assert run.call_args[0][0] == shlex.split(expected.replace("PATH", str(tmp_path / NEW)))
 
 
-def test_command_runs_once_for_the_newest_backup_even_across_a_restart(
+def test_backup_command_runs_once_for_the_newest_backup_even_across_a_restart(
     tmp_path: Path, run: Mock
 ) -> None:
     for name in (OLD, NEW, "kv-20990101T000000Z-c.backup", "kv-20200103T000000Z-other.backup"):
@@ -100,7 +100,7 @@ def test_command_runs_once_for_the_newest_backup_even_across_a_restart(
     run.assert_called_once_with([sys.executable, str(tmp_path / NEW), "secret"], 3600)
 
 
-def test_command_when_it_fails_then_it_is_retried_and_the_backup_is_not_good_yet(
+def test_failed_backup_command_is_retried_before_the_backup_counts_as_good(
     tmp_path: Path, run: Mock, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / OLD).touch()
@@ -122,7 +122,7 @@ def test_command_when_it_fails_then_it_is_retried_and_the_backup_is_not_good_yet
     assert node.service.backup_state == (3600, "b", NEW_UNIX_S, False)
 
 
-def test_command_when_another_node_takes_over_then_this_one_stops(
+def test_backup_command_stops_retrying_when_another_node_takes_over_backups(
     tmp_path: Path, run: Mock
 ) -> None:
     (tmp_path / OLD).touch()
@@ -138,7 +138,7 @@ def test_command_when_another_node_takes_over_then_this_one_stops(
 
 
 @pytest.mark.slow
-def test_command_while_it_runs_then_backups_go_on_and_its_file_stays(
+def test_running_backup_command_keeps_its_file_and_blocks_no_new_backup(
     tmp_path: Path, run: Mock
 ) -> None:
     """The new backup is copied next, although its maker has become the primary."""
@@ -169,14 +169,14 @@ def test_command_while_it_runs_then_backups_go_on_and_its_file_stays(
     assert [call.args[0][1] for call in run.mock_calls] == [str(folder / OLD), str(made)]
 
 
-def test_command_when_its_program_is_missing_then_even_the_primary_says_so(tmp_path: Path) -> None:
+def test_even_the_primary_reports_a_missing_backup_command_program(tmp_path: Path) -> None:
     node = Node(tmp_path, "no-such-program")
     node.set_primary("b")
 
     assert "missing or not executable" in node.poll()
 
 
-def test_schedule_without_a_command_then_the_newest_backup_is_good(tmp_path: Path) -> None:
+def test_newest_backup_counts_as_good_if_no_backup_command_is_set(tmp_path: Path) -> None:
     (tmp_path / NEW).touch()
     node = Node(tmp_path, "")
 
@@ -184,7 +184,7 @@ def test_schedule_without_a_command_then_the_newest_backup_is_good(tmp_path: Pat
     assert node.service.backup_state == (3600, "b", NEW_UNIX_S, False)
 
 
-def test_setting_when_it_is_a_list_in_the_file_then_its_words_stay(tmp_path: Path) -> None:
+def test_backup_command_given_as_a_toml_list_keeps_its_arguments_verbatim(tmp_path: Path) -> None:
     args = ["up", "a b", "it's", "c,d", "", "$HOME"]
     (tmp_path / "kv.toml").write_text(f'backup-every = "1h"\nbackup-command = {json.dumps(args)}')
     flag = f"--config={tmp_path}/kv.toml"
@@ -202,12 +202,12 @@ def test_setting_when_it_is_a_list_in_the_file_then_its_words_stay(tmp_path: Pat
         ("...", "the dots stand for a command"),
     ],
 )
-def test_setting_when_it_is_wrong_then_the_error_says_how(text: str, error: str) -> None:
+def test_invalid_backup_command_setting_gets_an_error_that_says_why(text: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
         parse_settings([f"--backup-command={text}"], {})
 
 
-def test_status_when_nodes_know_different_backups_then_the_newest_counts() -> None:
+def test_status_reports_the_newest_backup_that_any_node_knows() -> None:
     def hints(*ages_s: int | None) -> list[str]:
         nodes = [NodeReport("n", 1, backup_every_seconds=60, backup_age_seconds=s) for s in ages_s]
         return _status_hints(summarize(nodes, None, ()))
@@ -219,7 +219,9 @@ def test_status_when_nodes_know_different_backups_then_the_newest_counts() -> No
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_node_copies_its_backup_and_reports_it_but_never_the_command(tmp_path: Path) -> None:
+def test_node_reports_its_copied_backup_but_never_reveals_the_backup_command(
+    tmp_path: Path,
+) -> None:
     code = "import shutil, sys; shutil.copy(sys.argv[2], sys.argv[1])"
     command = shlex.join([sys.executable, "-c", code, str(tmp_path / "off-site")])
     flags = ("--backup-every=1h", f"--backup-to={tmp_path}", f"--backup-command={command}")

@@ -107,7 +107,7 @@ def either_disk(request, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("kvstore.persistence.data_disk.bytes_free", lambda _: 1 << 40)
 
 
-def test_oldest_goes_only_if_the_new_one_then_fits(node, either_disk):
+def test_oldest_backup_is_deleted_for_space_only_if_the_new_one_then_fits(node, either_disk):
     _, *others = (node.back_up() for _ in range(3))
 
     node.assert_refused(2.5)
@@ -116,7 +116,7 @@ def test_oldest_goes_only_if_the_new_one_then_fits(node, either_disk):
     assert node.backups() == [*others, new]
 
 
-def test_backup_of_grown_data_displaces_as_many_as_it_needs(node, either_disk):
+def test_larger_backup_deletes_as_many_old_backups_as_it_needs_to_fit(node, either_disk):
     old = [node.back_up() for _ in range(5)]
     node.grow_data(3)
 
@@ -135,7 +135,7 @@ def test_newest_good_backup_stays_however_much_the_data_grows(node, either_disk)
     node.assert_refused(2.5, schedule)
 
 
-def test_several_backups_go_for_a_full_disk_only_if_it_stays_full(node, either_disk):
+def test_several_backups_are_deleted_for_space_only_if_the_disk_stays_full(node, either_disk):
     old = [node.back_up() for _ in range(4)]
     schedule = BackupSchedule(node.service)
     node.service.node.status().is_serving = False  # So no alarm has to be worded.
@@ -160,7 +160,7 @@ def test_last_good_backup_stays_even_if_a_damaged_one_is_newer(node):
     assert node.backups() == [good, new]
 
 
-def test_no_second_backup_goes_until_a_new_one_is_verified(node):
+def test_no_second_backup_is_deleted_for_space_until_a_new_one_is_verified(node):
     _, second, _ = (node.back_up() for _ in range(3))
     node.fails = True
     with pytest.raises(StateError, match="its check failed"):
@@ -174,7 +174,7 @@ def test_no_second_backup_goes_until_a_new_one_is_verified(node):
     assert not second.exists()
 
 
-def test_backups_go_on_if_the_data_outgrows_the_room_of_a_failed_one(node):
+def test_backups_continue_if_the_data_outgrows_the_space_freed_for_a_failed_one(node):
     old = [node.back_up() for _ in range(4)]
     node.fails = True
     with pytest.raises(StateError, match="its check failed"):
@@ -188,7 +188,7 @@ def test_backups_go_on_if_the_data_outgrows_the_room_of_a_failed_one(node):
     assert node.backups() == [*old[2:], new]
 
 
-def test_mark_without_a_size_does_not_stop_the_backups_of_grown_data(node, either_disk):
+def test_backup_deletion_marker_without_a_size_does_not_block_larger_backups(node, either_disk):
     """Version 0.12.0 leaves such a mark, and so does a crash during a displacement."""
     old = [node.back_up() for _ in range(4)]
     (node.folder / "kv-old.displaced").touch()
@@ -200,7 +200,7 @@ def test_mark_without_a_size_does_not_stop_the_backups_of_grown_data(node, eithe
     assert node.backups() == [*old[2:], new]
 
 
-def test_backup_whose_deletion_frees_nothing_stays(node):
+def test_hard_linked_backup_is_not_deleted_for_space(node):
     (node.folder / "monday.kv").hardlink_to(linked := node.back_up())
     node.back_up()
     node.assert_refused(0.5)
@@ -211,7 +211,7 @@ def test_backup_whose_deletion_frees_nothing_stays(node):
     assert node.backups() == [linked, kept, new]
 
 
-def test_backups_from_before_a_restore_go_first_but_only_for_lack_of_space(node):
+def test_backups_from_before_a_restore_are_deleted_first_but_only_for_space(node):
     _, second = node.back_up(), node.back_up()
     node.found("new", MEMBER._replace(member_id="b"))
     node.service.settings.backup_keep = 1
@@ -224,7 +224,7 @@ def test_backups_from_before_a_restore_go_first_but_only_for_lack_of_space(node)
 
 
 @pytest.mark.parametrize(("port", "has_same_data"), [(7000, True), (MEMBER.port, False)])
-def test_backups_of_any_other_cluster_stay(node, port, has_same_data):
+def test_backups_of_another_cluster_are_not_deleted_for_space(node, port, has_same_data):
     node.back_up()
     node.back_up()
 
@@ -235,7 +235,7 @@ def test_backups_of_any_other_cluster_stay(node, port, has_same_data):
     node.assert_refused(0.5)
 
 
-def test_backups_of_a_running_cluster_with_the_same_data_and_address_stay(node):
+def test_backups_of_a_running_clone_of_the_cluster_are_not_deleted_for_space(node):
     copy = MEMBER._replace(member_id="b")
     first = node.back_up()
     node.found("staging", copy)
@@ -250,7 +250,7 @@ def test_backups_of_a_running_cluster_with_the_same_data_and_address_stay(node):
     assert node.backups() == [first, second, kept, new]
 
 
-def test_backup_without_keys_is_the_newest_only_if_its_cluster_has_had_some(node):
+def test_empty_backup_counts_as_newest_only_if_its_cluster_once_had_keys(node):
     node.back_up()
     write(node.store, b"DEL", b"k")
     emptied = node.back_up()

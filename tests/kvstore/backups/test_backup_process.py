@@ -43,7 +43,7 @@ def store(tmp_path: Path) -> KeyValueStore:
     return store
 
 
-def test_verify_loads_one_slice_of_rows_at_a_time(
+def test_backup_verification_loads_one_slice_of_rows_at_a_time(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts, load = [], KeyValueStore.load
@@ -72,7 +72,7 @@ def test_verify_loads_one_slice_of_rows_at_a_time(
         "DELETE FROM key WHERE rowid = (SELECT max(rowid) FROM key WHERE database = 17)",
     ],
 )
-def test_verify_when_a_row_is_wrong_then_refuses_as_a_restore_does(
+def test_backup_verification_rejects_a_corrupt_row_as_a_restore_does(
     store: KeyValueStore, tmp_path: Path, change: str
 ) -> None:
     path = tmp_path / "state.db"
@@ -88,7 +88,7 @@ def test_verify_when_a_row_is_wrong_then_refuses_as_a_restore_does(
 
 
 @pytest.mark.slow
-def test_child_makes_the_same_backup_and_the_nodes_work_does_not_grow_with_the_keys(
+def test_backup_in_a_child_process_costs_the_node_no_work_per_key(
     tmp_path: Path,
 ) -> None:
     store, path, steps = KeyValueStore(), tmp_path / "backup", list[int]()
@@ -110,7 +110,7 @@ def test_child_makes_the_same_backup_and_the_nodes_work_does_not_grow_with_the_k
 
 
 @pytest.mark.slow
-def test_child_when_saves_resume_then_it_no_longer_needs_the_state(
+def test_backup_process_no_longer_needs_the_state_file_once_saves_resume(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     @contextmanager
@@ -126,7 +126,7 @@ def test_child_when_saves_resume_then_it_no_longer_needs_the_state(
 
 
 @pytest.mark.slow
-def test_child_when_the_folder_is_missing_or_a_row_is_wrong_then_the_node_gets_the_reason(
+def test_backup_process_reports_a_missing_folder_or_corrupt_row_to_the_node(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     with open_db(tmp_path) as db:
@@ -137,7 +137,7 @@ def test_child_when_the_folder_is_missing_or_a_row_is_wrong_then_the_node_gets_t
             back_up_in_child(tmp_path / "made", db.pause_saves(), threading.Event())
 
 
-def test_child_when_the_node_stops_then_it_is_killed_and_saves_resume(
+def test_stopping_node_kills_its_backup_process_and_resumes_saves(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last save must not wait for a child that gets no processor."""

@@ -58,13 +58,13 @@ def status(me: str, links: dict[str, str], leader: str = "a") -> NodeStatus:
         ("x", {"a": "up", "x": ""}, False),
     ],
 )
-def test_node_when_it_is_the_first_secondary_there_then_it_makes_the_backup(
+def test_first_reachable_secondary_makes_the_scheduled_backup(
     me: str, links: dict[str, str], chosen: bool
 ) -> None:
     assert is_backup_node(status(me, links)) is chosen
 
 
-def test_schedule_when_the_newest_backup_is_old_then_one_is_due(tmp_path: Path) -> None:
+def test_backup_is_due_when_the_newest_one_is_older_than_the_interval(tmp_path: Path) -> None:
     settings = Mock(backup_every_s=3600.0, backup_to=tmp_path)
     node = Mock(identity=Identity("c", "a", "a"))
     schedule = BackupSchedule(mock_service(settings=settings, node=node))
@@ -75,7 +75,7 @@ def test_schedule_when_the_newest_backup_is_old_then_one_is_due(tmp_path: Path) 
     assert schedule.is_due()
 
 
-def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newest_stay(
+def test_backups_dated_in_the_future_neither_block_nor_outlive_new_ones(
     tmp_path: Path,
 ) -> None:
     """The wrong ones have later names and dates than any that is made now."""
@@ -105,7 +105,7 @@ def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newes
     assert not schedule.is_due()
 
 
-def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path: Path) -> None:
+def test_backup_alarm_lasts_until_the_backup_folder_works_again(tmp_path: Path) -> None:
     """It is on another machine, which does not answer for a while."""
     folder = Mock(glob=Mock(side_effect=OSError("the host is down")))
     service = Mock(clock=REAL_CLOCK, settings=Mock(backup_every_s=3600.0, backup_to=folder))
@@ -119,7 +119,7 @@ def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path:
     service.health.set_alarm.assert_called_with(Code.BACKUP_FAILS, "")
 
 
-def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_the_rest(
+def test_partial_backup_has_a_fixed_name_so_the_next_attempt_overwrites_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     back_up = Mock(side_effect=OSError)
@@ -134,7 +134,7 @@ def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_th
 
 
 @pytest.mark.slow
-def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes_its_own(
+def test_clusters_sharing_a_backup_folder_count_and_delete_only_their_own_backups(
     tmp_path: Path,
 ) -> None:
     """A backup made before names had an owner is known by the members in it, if it can be read."""
@@ -167,7 +167,7 @@ def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes
         assert {unknown, made, ours.make_backup()} == set(folder.iterdir())
 
 
-def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_restore_time(
+def test_earliest_restore_time_is_reported_only_if_the_log_reaches_back_to_a_backup(
     tmp_path: Path,
 ) -> None:
     """What a node lacks between two segments counts against the older backups."""
@@ -195,7 +195,7 @@ def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_r
     assert service.restorable_since_ms is None
 
 
-def test_backup_when_a_key_was_deleted_then_no_free_page_has_its_value(tmp_path: Path) -> None:
+def test_backup_contains_no_trace_of_a_deleted_value(tmp_path: Path) -> None:
     store = KeyValueStore()
     with open_db(tmp_path) as db:
         write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
@@ -220,7 +220,7 @@ def test_backup_when_a_key_was_deleted_then_no_free_page_has_its_value(tmp_path:
         pytest.param([-1, 1, 2], [], [-1], id="a damaged one"),
     ],
 )
-def test_backups_of_all_nodes_count_when_two_are_kept(own, others, expired) -> None:
+def test_backup_retention_counts_the_backups_of_all_nodes(own, others, expired) -> None:
     """Each is from that day of January. The retention period has begun on the fifth."""
 
     def known(day: int) -> KnownBackup:
@@ -234,7 +234,7 @@ def test_backups_of_all_nodes_count_when_two_are_kept(own, others, expired) -> N
 
 
 @pytest.mark.parametrize(("every_s", "stays"), [(0, True), (3600, False)])
-def test_archive_is_deleted_for_backup_log_no_but_not_for_a_forgotten_schedule(
+def test_log_archive_is_deleted_if_disabled_but_not_if_the_backup_schedule_is_unset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, every_s: int, stays: bool
 ) -> None:
     monkeypatch.setattr(BackupSchedule, "_run", lambda _: None)

@@ -58,9 +58,7 @@ def loaded(backup: Path, tmp_path: Path) -> KeyValueStore:
     return store
 
 
-def test_apply_log_when_there_are_entries_then_the_backup_is_the_state_after_the_last(
-    store, backup, tmp_path
-):
+def test_applying_log_entries_advances_a_backup_to_the_last_entry(store, backup, tmp_path):
     """As a node would have applied them, whatever they are and however they come."""
     new_membership = Entry(6, TERM + 1, EntryKind.MEMBERSHIP, MEMBERSHIP)
     batches = [
@@ -77,9 +75,7 @@ def test_apply_log_when_there_are_entries_then_the_backup_is_the_state_after_the
     assert [path.name for path in tmp_path.glob("backup*")] == ["backup.kv"]
 
 
-def test_apply_log_when_nothing_is_left_to_apply_then_the_state_is_the_same(
-    store, backup, tmp_path
-):
+def test_applying_no_log_entries_leaves_a_backups_state_unchanged(store, backup, tmp_path):
     """A survivor that had applied everything."""
     apply_log(backup, ())
 
@@ -90,7 +86,7 @@ def test_apply_log_when_nothing_is_left_to_apply_then_the_state_is_the_same(
 @pytest.mark.parametrize(
     "second", [entry(6, "SET b 2"), entry(5, "SET b 2", TERM - 1), entry(4, "SET b 2")]
 )
-def test_apply_log_when_the_log_has_changed_meanwhile_then_refuses(backup, tmp_path, second):
+def test_applying_a_log_to_a_backup_fails_if_the_log_changes_midway(backup, tmp_path, second):
     """A node that found a new primary may replace its entries between two chunks."""
     before = backup.read_bytes()
 

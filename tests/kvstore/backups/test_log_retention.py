@@ -52,7 +52,7 @@ def retaining(tmp_path: Path) -> RetainingNode:
     return RetainingNode(tmp_path)
 
 
-def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(
+def test_archived_log_is_kept_as_long_as_the_backups_by_default(
     retaining: RetainingNode,
 ) -> None:
     assert retaining.remove_old((1, 4), (3, 2)) == [1, 2, 3, 4, 5]
@@ -60,21 +60,23 @@ def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(
     assert retaining.remove_old((3, 2), (5, 0)) == [3, 4, 5]
 
 
-def test_kept_log_when_a_dead_node_had_an_old_backup_then_that_keeps_nothing(
+def test_old_backup_of_a_dead_node_does_not_pin_the_archived_log(
     retaining: RetainingNode,
 ) -> None:
     retaining.service.settings.backup_keep = 2
     assert retaining.remove_old((0, 30), (4, 1), (5, 0)) == [3, 4, 5]
 
 
-def test_kept_log_when_a_time_is_set_then_older_segments_go(retaining: RetainingNode) -> None:
+def test_archived_log_segments_older_than_the_retention_time_are_deleted(
+    retaining: RetainingNode,
+) -> None:
     """But for those that follow the backup with which the oldest restore begins."""
     retaining.service.settings.backup_log_s = 5400.0
     assert retaining.remove_old((1, 4), (2, 3), (4, 1)) == [3, 4, 5]
     assert retaining.remove_old() == [4, 5]
 
 
-def test_kept_log_when_the_clock_was_a_year_ahead_then_old_segments_go_all_the_same(
+def test_archived_log_segment_dated_in_the_future_does_not_block_deletion(
     retaining: RetainingNode,
 ) -> None:
     """The first one would keep all that follow."""
@@ -85,14 +87,14 @@ def test_kept_log_when_the_clock_was_a_year_ahead_then_old_segments_go_all_the_s
     assert retaining.remove_old((3, 2), (5, 0)) == [4, 5]
 
 
-def test_kept_log_when_no_backup_was_made_for_long_then_all_since_the_last_one_stays(
+def test_archived_log_since_the_last_backup_is_kept_however_old(
     retaining: RetainingNode,
 ) -> None:
     retaining.service.settings.backup_keep = 1
     assert retaining.remove_old((2, 30)) == [3, 4, 5]
 
 
-def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_nothing(
+def test_node_with_an_unsynchronized_clock_deletes_no_archived_log(
     retaining: RetainingNode,
 ) -> None:
     """That clock may be a year ahead."""
@@ -101,6 +103,6 @@ def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_noth
     assert retaining.remove_old() == [1, 2, 3, 4, 5]
 
 
-def test_kept_log_when_it_is_turned_off_then_nothing_stays(retaining: RetainingNode) -> None:
+def test_removing_the_log_archive_deletes_all_its_segments(retaining: RetainingNode) -> None:
     remove_archive(DataDisk(retaining.directory, lambda measured: measured))
     assert retaining.left() == []

@@ -61,7 +61,7 @@ def value_at(directories: Path, unix_ms: int) -> object:
     return store.keys.get(b"k")
 
 
-def test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time(
+def test_point_in_time_restore_has_exactly_the_writes_up_to_the_target_time(
     tmp_path: Path,
 ) -> None:
     """The one of that very millisecond is the last."""
@@ -76,7 +76,9 @@ def test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time(
     assert only(tmp_path).base_backup_for_time(NOW - 1) is None
 
 
-def test_state_when_the_log_begins_later_then_a_backup_is_needed(tmp_path: Path) -> None:
+def test_point_in_time_restore_starts_from_the_newest_backup_before_the_target(
+    tmp_path: Path,
+) -> None:
     """The newest backup before the target time is used. Other files of that name do not matter."""
     for index in (12, 20):
         write_backup(tmp_path, index)
@@ -103,7 +105,7 @@ def test_state_when_the_log_begins_later_then_a_backup_is_needed(tmp_path: Path)
     assert (header.applied_index, store.keys.get(b"k")) == (25, b"25")
 
 
-def test_state_when_a_backup_has_any_name_then_a_restore_begins_with_it(tmp_path: Path) -> None:
+def test_point_in_time_restore_finds_a_backup_under_any_file_name(tmp_path: Path) -> None:
     """Other files in its folder are passed over, and so is a pipe, which nobody writes."""
     write_backup(tmp_path, 20)
     backups, directories = tmp_path / "backups", tmp_path / "nodes"
@@ -127,7 +129,7 @@ def test_state_when_a_backup_has_any_name_then_a_restore_begins_with_it(tmp_path
 
 
 @pytest.mark.parametrize("last", [20, 19], ids=["replaced", "not replaced yet"])
-def test_state_when_a_backup_has_what_was_never_committed_then_no_restore_begins_with_it(
+def test_point_in_time_restore_ignores_a_backup_with_uncommitted_entries(
     tmp_path: Path, last: int
 ) -> None:
     """It was saved from a single node that the others have gone on without."""
@@ -143,7 +145,7 @@ def test_state_when_a_backup_has_what_was_never_committed_then_no_restore_begins
     assert [base.path for base in past.bases] == [None]
 
 
-def test_replay_when_entries_are_missing_before_the_target_time_then_refuses(
+def test_point_in_time_restore_refuses_a_log_gap_before_the_target(
     tmp_path: Path,
 ) -> None:
     """Nothing is skipped."""
@@ -155,7 +157,7 @@ def test_replay_when_entries_are_missing_before_the_target_time_then_refuses(
         Replay(past, past.bases[0], second(30), lambda _: None)(*past.bases[0].load())
 
 
-def test_state_when_a_gap_can_only_be_filled_with_what_others_replaced_then_refuses(
+def test_point_in_time_restore_does_not_fill_a_log_gap_with_uncommitted_entries(
     tmp_path: Path,
 ) -> None:
     """A primary that was cut off has entries that were never committed. The others went on without it."""
@@ -170,7 +172,7 @@ def test_state_when_a_gap_can_only_be_filled_with_what_others_replaced_then_refu
         value_at(tmp_path, second(20))
 
 
-def test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts(
+def test_point_in_time_restore_from_a_minority_uses_only_entries_known_as_committed(
     tmp_path: Path,
 ) -> None:
     """They may have later writes, or others in the place of those that this one has."""
@@ -193,7 +195,7 @@ def test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts(
 
 
 @pytest.mark.parametrize("later", ["nothing", "a write", "a write of the same millisecond"])
-def test_replay_when_most_members_are_elsewhere_then_the_offered_time_has_every_committed_write(
+def test_restore_time_suggested_for_a_minority_includes_every_known_committed_write(
     tmp_path: Path, later: str
 ) -> None:
     log = entries(1, 25 if later == "nothing" else 26)
@@ -216,7 +218,7 @@ def test_replay_when_most_members_are_elsewhere_then_the_offered_time_has_every_
     assert (refused.first_uncertain_write is None) == (later == "nothing")
 
 
-def test_pasts_when_a_cluster_took_the_place_of_another_then_each_has_its_time(
+def test_point_in_time_restore_keeps_the_histories_of_successive_clusters_apart(
     tmp_path: Path,
 ) -> None:
     """So one can go back to before a restore."""
@@ -232,7 +234,7 @@ def test_pasts_when_a_cluster_took_the_place_of_another_then_each_has_its_time(
     assert (old.end_ms, new.end_ms) == (second(30), LATER_MS)
 
 
-def test_pasts_when_a_log_is_damaged_then_says_so_and_uses_the_others(tmp_path: Path) -> None:
+def test_point_in_time_restore_reports_a_damaged_log_and_uses_the_others(tmp_path: Path) -> None:
     for name in "ab":
         write_member(tmp_path, name, entries(1, 5))
     newest = max((tmp_path / "a").glob("log-*.seg"))
@@ -246,7 +248,7 @@ def test_pasts_when_a_log_is_damaged_then_says_so_and_uses_the_others(tmp_path: 
 
 
 @pytest.mark.parametrize("count", [3, 50])
-def test_replay_when_keys_were_flushed_then_reports_what_an_operator_looks_for(
+def test_point_in_time_restore_reports_a_flushall_before_or_after_the_target(
     tmp_path: Path, count: int
 ) -> None:
     lines = [f"MSET {' '.join(f'k{n} v' for n in range(count))}", "FLUSHALL", "PURGE", "SET a 1"]

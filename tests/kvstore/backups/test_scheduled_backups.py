@@ -15,7 +15,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_cluster_when_it_has_a_schedule_then_intact_backups_come_and_the_old_ones_go() -> None:
+def test_backup_schedule_makes_valid_backups_and_deletes_old_ones() -> None:
     folder = Disk(add_machine("backups"), LARGE_DISK_BYTES).path  # all nodes have mounted it
     Cluster.found("--backup-every=1s", "--backup-keep=2", f"--backup-to={folder}")
     seen: set[Path] = set()

@@ -83,9 +83,7 @@ def next_round(bootstrap, answers, files=MONDAY, elapsed_s=1000):
         *("backup", "older version", "named by another", "unidentified"),
     ],
 )
-def test_bootstrap_when_another_might_do_it_too_then_waits_and_says_for_whom(
-    answers, expected, objection
-):
+def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, expected, objection):
     """Each node decides by the same rule, from the answers of all others."""
     action = decide(
         node(f"--bootstrap-expect={expected}" if expected else "--primary", answers), answers
@@ -95,7 +93,7 @@ def test_bootstrap_when_another_might_do_it_too_then_waits_and_says_for_whom(
     assert isinstance(action, Wait) == bool(objection)
 
 
-def test_learner_when_there_is_no_cluster_then_only_primary_creates_one():
+def test_learner_bootstraps_a_cluster_only_with_the_primary_flag():
     """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
     waits = decide(node("--learner --bootstrap-expect=1", [HERE]), {})
 
@@ -103,7 +101,7 @@ def test_learner_when_there_is_no_cluster_then_only_primary_creates_one():
     assert decide(node("--learner --primary", [HERE]), {}) == Found()
 
 
-def test_caller_that_has_gone_is_forgotten_unless_it_may_have_created_a_cluster():
+def test_bootstrap_waits_for_a_vanished_peer_only_if_it_may_have_created_a_cluster():
     for may_found in (False, True):
         bootstrap = node("--primary", [HERE])
         bootstrap.on_request("m2", THERE)
@@ -114,7 +112,7 @@ def test_caller_that_has_gone_is_forgotten_unless_it_may_have_created_a_cluster(
         assert isinstance(next_round(bootstrap, {}, LocalFiles()), Wait if may_found else Found)
 
 
-def test_node_that_returns_at_another_address_is_not_missed_at_its_former_one():
+def test_bootstrap_does_not_wait_for_the_old_address_of_a_peer_that_moved():
     bootstrap = node("--primary", [HERE])
     bootstrap.on_request("m2", THERE)
     decide(bootstrap, {THERE: replace(OTHER, heard=())})
@@ -125,7 +123,7 @@ def test_node_that_returns_at_another_address_is_not_missed_at_its_former_one():
     assert decide(bootstrap, {THERE: Silence.UNREACHABLE, ELSEWHERE: OTHER}) == Found()
 
 
-def test_node_behind_a_shared_address_is_not_forgotten_when_another_answers_there():
+def test_bootstrap_still_waits_for_a_peer_when_its_load_balancer_reaches_another():
     balancer = Address("kv.example", 6379)
     bootstrap = node("--primary", [balancer])
     bootstrap.on_request("m2", THERE)
@@ -145,7 +143,7 @@ def test_node_behind_a_shared_address_is_not_forgotten_when_another_answers_ther
         (Admission.DENIED, Refuse("10.0.0.2:6379 refuses this node: why")),
     ],
 )
-def test_member_is_asked_for_admission_before_any_further_address(admission, expected):
+def test_new_node_asks_the_first_member_it_finds_before_trying_other_addresses(admission, expected):
     bootstrap = node("--primary", [THERE, ELSEWHERE])
     assert decide(bootstrap, {THERE: OLD}) == RequestJoin(THERE, OLD)
 
@@ -157,7 +155,7 @@ def test_member_is_asked_for_admission_before_any_further_address(admission, exp
 # ---- Restoring -----------------------------------------------------------------------------------
 
 
-def test_restores_of_one_backup_have_different_ids_of_the_usual_form():
+def test_two_restores_of_one_backup_get_different_valid_cluster_ids():
     first, second = (restored_cluster_id(new_id(), "monday") for _ in range(2))
 
     assert first != second
@@ -168,7 +166,7 @@ def test_restores_of_one_backup_have_different_ids_of_the_usual_form():
 @pytest.mark.parametrize(
     "answer", [OLD, RESTORED, UnidentifiedNode("", True)], ids=["old", "restored before", "locked"]
 )
-def test_restore_with_primary_when_a_cluster_answers_then_it_is_refused(answer):
+def test_restore_with_the_primary_flag_is_refused_if_a_cluster_answers(answer):
     """Also if the cluster has no primary now: its nodes may come back."""
     for join in ([THERE], [HERE, THERE], []):
         there = THERE if join else Address(HERE.host, 6380)
@@ -192,7 +190,7 @@ def test_node_with_a_backup_joins_only_a_cluster_that_was_restored_from_it(flags
     assert isinstance(beside(OLD), Wait if flags == EXPECT else Refuse)
 
 
-def test_admission_to_another_cluster_than_the_one_that_was_asked_is_not_taken():
+def test_restoring_node_ignores_an_admission_from_a_different_cluster():
     bootstrap = node(EXPECT, files=MONDAY)
     decide(bootstrap, {THERE: RESTORED})
 
@@ -211,7 +209,7 @@ def test_admission_to_another_cluster_than_the_one_that_was_asked_is_not_taken()
         ([THERE], False),
     ],
 )
-def test_survivor_with_primary_restores_alone_but_gives_the_first_in_join_time(join, waits):
+def test_lone_node_restores_only_after_waiting_for_the_first_node_of_its_join_list(join, waits):
     """The other machines may be lost."""
     bootstrap, restore = node(ALONE, join, MONDAY), Restore("monday", (THERE,))
 
@@ -223,19 +221,19 @@ def test_survivor_with_primary_restores_alone_but_gives_the_first_in_join_time(j
 @pytest.mark.parametrize(
     "first", [replace(RESTORER, heard=(), is_creating=True), UnidentifiedNode("another secret")]
 )
-def test_no_node_restores_once_another_has_answered_however_long_that_is_silent(first, silence):
+def test_node_does_not_restore_while_a_peer_that_once_answered_is_silent(first, silence):
     bootstrap = node(ALONE, [THERE, HERE], MONDAY)
     assert isinstance(decide(bootstrap, {THERE: first}), Wait)
 
     assert "may have created the cluster" in next_round(bootstrap, {THERE: silence}).reason
 
 
-def test_no_node_restores_beside_a_process_that_accepts_connections_and_says_nothing():
+def test_node_does_not_restore_while_a_peer_accepts_connections_but_hangs():
     assert isinstance(next_round(node(ALONE, files=MONDAY), {THERE: Silence.HUNG}), Wait)
 
 
 @pytest.mark.parametrize(("backup", "text"), [("tuesday", "a different backup"), (None, "version")])
-def test_restore_when_another_node_may_have_another_backup_then_it_is_refused(backup, text):
+def test_restore_is_refused_if_a_peer_may_have_a_different_backup(backup, text):
     bootstrap, answers = node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup=backup)}
     assert isinstance(decide(bootstrap, answers), Wait)
 
@@ -245,14 +243,14 @@ def test_restore_when_another_node_may_have_another_backup_then_it_is_refused(ba
     assert text in action.reason
 
 
-def test_shared_backup_that_one_node_has_yet_to_hash_again_is_no_reason_to_refuse():
+def test_restore_tolerates_a_peer_whose_backup_hash_is_briefly_outdated():
     bootstrap = node(EXPECT, files=MONDAY)
     decide(bootstrap, {THERE: replace(RESTORER, backup="sunday")})
 
     assert next_round(bootstrap, {THERE: RESTORER}) == Restore("monday")
 
 
-def test_node_without_the_file_joins_the_restore_that_it_has_heard_of_and_no_other():
+def test_node_without_the_backup_file_joins_only_a_restore_that_it_has_heard_of():
     bootstrap = node(EXPECT, files=NO_FILE)
     assert "can't read b.kv" in decide(bootstrap, {THERE: RESTORED}).reason
     assert "waiting for node2 to create" in next_round(bootstrap, {THERE: RESTORER}, NO_FILE).reason
@@ -260,7 +258,7 @@ def test_node_without_the_file_joins_the_restore_that_it_has_heard_of_and_no_oth
     assert next_round(bootstrap, {THERE: RESTORED}, NO_FILE) == RequestJoin(THERE, RESTORED)
 
 
-def test_restore_when_no_node_has_the_file_then_that_is_a_wrong_setting():
+def test_restore_is_a_configuration_error_if_no_node_has_the_backup_file():
     action = decide(node(EXPECT, files=NO_FILE), {THERE: replace(RESTORER, backup="")})
 
     assert action == Refuse("can't read b.kv. No other node has the backup either", True)
@@ -274,7 +272,7 @@ def test_node_with_a_backup_lets_no_node_without_one_bootstrap():
     assert bootstrap.on_request("m2", THERE).heard == ()
 
 
-def test_unused_data_does_not_stand_in_the_way_of_a_restore():
+def test_unused_data_directory_does_not_block_a_peers_restore():
     bootstrap = node("", files=LocalFiles(unused_data_error="data/old"))
 
     assert isinstance(decide(bootstrap, {THERE: RESTORER}), Wait)
@@ -294,7 +292,7 @@ def test_unused_data_does_not_stand_in_the_way_of_a_restore():
         (Disk.HALF_RESTORED, EXPECT, NO_FILE, RESTORER, Refuse),
     ],
 )
-def test_interrupted_creation_is_finished_or_refused_and_never_joins(
+def test_node_whose_bootstrap_crashed_finishes_it_or_refuses_but_never_joins(
     disk, flags, files, answer, expected
 ):
     assert isinstance(

@@ -116,7 +116,7 @@ def test_three_nodes_never_make_two_clusters_or_skip_a_restore(roles):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["expects", "primary", "expects+a", "primary+a"])
-def test_three_nodes_with_the_same_flags(role):
+def test_three_nodes_with_the_same_flags_never_make_two_clusters_or_skip_a_restore(role):
     """These rows are the ones that the manual describes, so they are in every run."""
     test_three_nodes_never_make_two_clusters_or_skip_a_restore((role,) * 3)
 
@@ -148,7 +148,7 @@ def first_starts_at_random(world: World) -> list:
     [range(50), pytest.param(range(50, 1000), marks=pytest.mark.proof)],
     ids=["few", "many"],
 )
-def test_bootstrap_in_any_order_of_events_then_one_bootstraps_and_all_others_join(seeds):
+def test_exactly_one_node_bootstraps_in_any_order_of_events(seeds):
     """Nodes start at any time, die while they wait, and lose requests and replies."""
     for seed in seeds:
         world = World(seed)

@@ -42,7 +42,7 @@ class Killed(BaseException):
 # ---- Who it is ---------------------------------------------------------------------------------
 
 
-def test_identity_when_a_learner_is_named_by_its_address_then_a_new_one_renames_it(
+def test_data_directory_accepts_a_new_node_id_only_if_renaming_is_allowed(
     tmp_path: Path,
 ) -> None:
     """Any other name is a mistake: the directory is another node's."""
@@ -57,9 +57,7 @@ def test_identity_when_a_learner_is_named_by_its_address_then_a_new_one_renames_
         assert after == disk.identity == before._replace(node_id="10.0.0.9-6379")
 
 
-def test_members_when_a_learner_gets_the_address_of_another_then_each_has_a_name_of_its_own() -> (
-    None
-):
+def test_member_names_stay_unique_when_a_learner_takes_over_anothers_address() -> None:
     """``MEMBER REMOVE`` must never hit the wrong one."""
     voter = Member("a", "node1", "10.0.0.1", 6379, 16379, voter=True)
     here, there = (
@@ -79,7 +77,7 @@ def test_members_when_a_learner_gets_the_address_of_another_then_each_has_a_name
 # ---- Admin requests ------------------------------------------------------------------------------
 
 
-def test_join_request_when_the_answer_is_nested_without_end_then_it_is_none() -> None:
+def test_admin_request_treats_deeply_nested_json_as_no_reply() -> None:
     """Anybody may have got the address of a node, and the thread that asks must not die of it."""
     with socket.create_server(("127.0.0.1", 0)) as there:
 
@@ -96,9 +94,7 @@ def test_join_request_when_the_answer_is_nested_without_end_then_it_is_none() ->
         thread.join()
 
 
-def test_join_request_when_a_member_runs_the_first_version_then_the_refusal_says_what_to_do() -> (
-    None
-):
+def test_join_refused_by_a_first_release_member_suggests_access_optional() -> None:
     """A refusal is not silence, after which this node might bootstrap a cluster."""
     here = "127.0.0.1", 0
     with socket.create_server(here) as clients, socket.create_server(here) as peers:
@@ -127,7 +123,7 @@ def test_join_request_when_a_member_runs_the_first_version_then_the_refusal_says
     assert "--access-optional" in str(output["message"])
 
 
-def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> None:
+def test_status_of_a_joining_node_reports_its_unusable_certificate() -> None:
     """Else one only sees that they do not answer."""
     trust = PeerAuth(certificates=Mock(alarm=lambda now_s: "its certificate is for servers only"))
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
@@ -144,7 +140,7 @@ def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> Non
 # ---- A node that asks ----------------------------------------------------------------------------
 
 
-def test_answer_when_only_the_cluster_speaks_tls_then_says_what_the_node_lacks(
+def test_node_without_tls_is_told_that_the_cluster_uses_tls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Before, the node seemed to wait for a cluster that was not there."""
@@ -159,7 +155,7 @@ def test_answer_when_only_the_cluster_speaks_tls_then_says_what_the_node_lacks(
     assert "10.0.0.2:6379 speaks TLS, and this node does not" in str(answer["message"])
 
 
-def test_silence_tells_a_closed_port_from_a_process_that_hangs(monkeypatch):
+def test_join_probe_distinguishes_a_closed_port_from_a_hung_process(monkeypatch):
     monkeypatch.setattr(admin_client, "JOIN_TIMEOUT_S", 0.05)
     with socket.socket() as there:
         there.bind(("127.0.0.1", 0))
@@ -168,7 +164,7 @@ def test_silence_tells_a_closed_port_from_a_process_that_hangs(monkeypatch):
         assert request_as_client(there.getsockname(), "STATUS") is Silence.HUNG
 
 
-def test_description_of_a_node_of_0_9_0_does_not_say_which_backup():
+def test_bootstrap_reply_of_a_0_9_0_node_parses_with_an_unknown_backup():
     waiter = {"node_id": "n", "boot_id": "b", "may_found": True, "restores": True, "heard": ["a"]}
 
     found = UnjoinedNode.from_reply({"waiter": {**waiter, "known": [[*THERE]]}}, "m")
@@ -198,25 +194,21 @@ def restore(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("answer", [MEMBER, LOCKED], ids=["open", "with passwords"])
-def test_restore_when_a_cluster_answers_without_proof_then_it_bootstraps_none_beside_it(
-    restore, answer
-):
+def test_restore_is_refused_if_even_an_unauthenticated_cluster_answers(restore, answer):
     with pytest.raises(JoinError, match=r"6380 already belongs to one.*--join 127\.0\.0\.1:7000"):
         restore({6380: answer})
 
     assert isinstance(restore({6380: answer}, "--join=127.0.0.1:7000"), Restore)
 
 
-def test_restore_when_the_manager_has_a_cluster_beside_it_then_its_nodes_are_asked(
-    restore, tmp_path
-):
+def test_restore_is_refused_if_a_node_listed_in_cluster_json_has_a_cluster(restore, tmp_path):
     (tmp_path / "cluster.json").write_text('{"nodes": {"node1": {"port": 7500}, "node2": 5}}')
 
     with pytest.raises(JoinError, match="7500 already belongs to one"):
         restore({7500: MEMBER}, f"--data-dir={tmp_path / 'node9'}")
 
 
-def test_restore_when_another_program_has_a_default_port_then_it_is_no_obstacle(restore):
+def test_unrelated_program_on_a_default_port_does_not_block_a_restore(restore):
     assert restore({6380: {"hello": "world"}}) == Restore(hashlib.sha256(b"monday").hexdigest())
 
 
@@ -232,7 +224,7 @@ def test_backup_that_is_replaced_while_the_node_waits_is_hashed_again(restore, t
     assert decision.backup == hashlib.sha256(b"tuesday").hexdigest()
 
 
-def test_backup_in_a_pipe_is_left_for_the_restore_to_read(restore, tmp_path):
+def test_bootstrap_does_not_open_a_backup_that_is_a_named_pipe(restore, tmp_path):
     (tmp_path / "b.kv").unlink()
     os.mkfifo(tmp_path / "b.kv")  # opening it would block
 

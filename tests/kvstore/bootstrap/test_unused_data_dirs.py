@@ -56,14 +56,14 @@ def refusal(node: Bootstrap, answers: dict[Address, UnjoinedNode]) -> str:
     return action.reason
 
 
-def test_node_with_a_new_address_stops_and_names_the_flag() -> None:
+def test_node_whose_address_changed_refuses_to_start_and_suggests_its_old_node_id() -> None:
     open_member("10.0.0.1-6379").close()
 
     with pytest.raises(JoinError, match=r"start it with --node-id 10\.0\.0\.1-6379\. "):
         check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
 
-def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
+def test_bootstrap_waits_for_a_stopped_peer_on_the_same_machine() -> None:
     open_member("127.0.0.1-2").close()
 
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
@@ -92,7 +92,7 @@ def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
     assert "data/127.0.0.1-2" in refusal(node_with(*BY_ADDRESS), {OTHER: PEER})
 
 
-def test_renamed_primary_stops_and_names_the_directory() -> None:
+def test_renamed_primary_refuses_to_start_and_names_its_old_data_directory() -> None:
     open_member("old", directory="moved here").close()
 
     found = refusal(node_with("--primary", "--node-id=new"), {})
@@ -100,7 +100,7 @@ def test_renamed_primary_stops_and_names_the_directory() -> None:
     assert "--node-id old --data-dir 'data/moved here'" in found
 
 
-def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
+def test_node_with_an_unused_data_directory_keeps_peers_from_bootstrapping() -> None:
     open_member("old").close()
     waits = node_with("--node-id=new", "--join=127.0.0.1:2,127.0.0.1:3")
 
@@ -109,19 +109,19 @@ def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
     assert "data/old" in refusal(node_with("--node-id=new", f"--join={OTHER}"), {OTHER: PEER})
 
 
-def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
+def test_join_only_node_waits_for_a_stopped_cluster_on_the_same_machine() -> None:
     open_member("node1").close()
 
     assert decide(node_with("--node-id=node2"), {}).reason.startswith("waiting for a cluster")
 
 
-def test_running_nodes_and_directories_without_a_cluster_are_no_obstacle() -> None:
+def test_directories_of_running_or_never_joined_nodes_do_not_block_a_bootstrap() -> None:
     open_member("never-joined", cluster_id="").close()
     with closing(open_member("running")):
         assert decide(node_with("--primary", "--node-id=new"), {}) == Found()
 
 
-def test_explicit_data_directory_creates_a_second_cluster() -> None:
+def test_explicit_data_dir_allows_a_second_cluster_beside_existing_data() -> None:
     open_member("old").close()
 
     assert decide(node_with("--primary", "--node-id=new", "--data-dir=data/new"), {}) == Found()
@@ -134,7 +134,7 @@ def test_explicit_data_directory_creates_a_second_cluster() -> None:
         ("old", ("--data-dir=data",), "--node-id old --data-dir data/old", "--data-dir=other"),
     ],
 )
-def test_primary_stops_if_its_data_is_one_level_above_or_below(
+def test_primary_refuses_to_start_if_its_data_is_one_directory_level_off(
     directory: str, flags: tuple[str, ...], way_back: str, way_out: str
 ) -> None:
     open_member("old", directory=directory).close()
@@ -147,7 +147,7 @@ def test_primary_stops_if_its_data_is_one_level_above_or_below(
     assert decide(node_with("--primary", "--node-id=old", way_out), {}) == Found()
 
 
-def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:
+def test_error_for_a_data_directory_moved_aside_explains_how_to_rebuild_the_node() -> None:
     open_member("old", directory="old.broken").close()
 
     with pytest.raises(JoinError, match=r"with --node-id old alone .* Never put an old copy back"):
@@ -156,7 +156,7 @@ def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:
     check_address_unchanged(parse_settings([*BY_ADDRESS, "--node-id=old"], {}))
 
 
-def test_sibling_is_named_only_for_a_directory_named_after_a_node_without_a_manager() -> None:
+def test_sibling_data_warning_applies_only_to_unmanaged_directories_named_after_a_node() -> None:
     open_member("a").close()
     named = parse_settings(["--node-id=b", "--data-dir=data/b"], {})
 
@@ -169,7 +169,7 @@ def test_sibling_is_named_only_for_a_directory_named_after_a_node_without_a_mana
 
 
 @pytest.mark.cluster
-def test_node_that_creates_a_cluster_beside_a_sibling_warns(
+def test_node_that_bootstraps_beside_another_nodes_data_directory_warns(
     tmp_path: Path, processes: list[Process]
 ) -> None:
     open_member("a").close()
@@ -191,7 +191,7 @@ def processes() -> Iterator[list[Process]]:
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
+def test_cluster_whose_addresses_all_changed_recovers_with_the_suggested_flags(
     tmp_path: Path, processes: list[Process]
 ) -> None:
     def start_all(ports: list[int], flags: list[list[str]]) -> list[Process]:
@@ -239,7 +239,7 @@ def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
     ("own", "others"),
     [("192.0.2.2", ("192.0.2.1", "198.51.100.1")), ("2001:db8::2", ("2001:db8::1", "2001:db9::1"))],
 )
-def test_own_address_is_found_where_any_address_can_be_bound(
+def test_is_local_address_is_correct_despite_ip_nonlocal_bind(
     own: str, others: tuple[str, ...]
 ) -> None:
     """In a network namespace of its own. The address is the interface's second, as under keepalived."""

@@ -48,7 +48,7 @@ def status_of(size, down=(), *, has_primary=True):
         pytest.param(status_of(2, [0]), False, id="no member"),
     ],
 )
-def test_node_keeps_running_only_while_the_majority_needs_it(status, must_wait):
+def test_stop_hook_delays_shutdown_only_while_the_majority_needs_the_node(status, must_wait):
     assert bool(hooks.stop_risk(status, "kv-2")) == must_wait
 
 
@@ -65,20 +65,20 @@ def wait_through(statuses, **options):
     return now[0], said
 
 
-def test_stop_waits_until_the_other_node_is_back_and_says_why_once():
+def test_stop_hook_waits_for_a_missing_voter_and_says_why_once():
     seconds, said = wait_through([*[status_of(3, [0])] * 1000, status_of(3)])
 
     assert seconds == 1000
     assert said == ["kv-2 keeps running for now: it takes 2 of 3 voters, and 1 would be left."]
 
 
-def test_stop_does_not_wait_long_for_a_cluster_that_is_not_seen_to_serve():
+def test_stop_hook_waits_only_briefly_for_a_cluster_without_a_primary():
     seconds, _ = wait_through(itertools.repeat(status_of(3, has_primary=False)))
 
     assert seconds == hooks.OUTAGE_S_MAX + hooks.POLL_S
 
 
-def test_stop_waits_for_as_long_as_the_node_that_the_majority_needs_loads_more():
+def test_stop_hook_keeps_waiting_while_a_needed_voter_makes_loading_progress():
     down = status_of(3, [0], has_primary=False)
     rows = (replace(down.nodes[0], loading=count / 1000) for count in range(1000))
     loading = [replace(down, nodes=(row, *down.nodes[1:])) for row in rows]
@@ -92,11 +92,11 @@ def test_stop_waits_for_as_long_as_the_node_that_the_majority_needs_loads_more()
     ("node_id", "expected"),
     [("kv-2", False), ("kv-3", True), ("kv-10", True), ("10.0.0.1-6379", False), ("kv-a-4", False)],
 )
-def test_only_pods_of_the_stateful_set_are_beyond_its_size(node_id, expected):
+def test_only_pods_of_the_stateful_set_count_as_beyond_its_replica_count(node_id, expected):
     assert hooks.is_beyond(node_id, "kv", 3) == expected
 
 
-def test_new_pod_beyond_the_size_does_not_join(tmp_path):
+def test_new_pod_beyond_the_replica_count_does_not_join(tmp_path):
     hooks.before_start(ClusterOperator(), "kv-2", 3, tmp_path, silent)
 
     with pytest.raises(ManagerError, match="kv-3 does not join, because the size is 3"):
@@ -180,7 +180,7 @@ def test_nodes_with_the_same_restore_flags_form_one_cluster(pods, flags):
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_node_that_was_scaled_away_joins_anew_only_in_a_new_pod_within_the_size(pods):
+def test_scaled_down_pod_rejoins_as_a_new_member_only_after_a_scale_up(pods):
     """Also: the node is the primary, the user default is off, and the jobs run twice."""
     *_, last = [pods.start(number) for number in range(4)]
     old_id = pods.await_members(4).member("kv-3").member_id
@@ -215,7 +215,7 @@ def test_node_that_was_scaled_away_joins_anew_only_in_a_new_pod_within_the_size(
 
 
 @pytest.mark.parametrize(("needs_all", "size"), [(True, 5), (False, 3)], ids=["upgrade", "shrink"])
-def test_change_is_refused_while_a_node_that_stays_is_down(monkeypatch, needs_all, size):
+def test_helm_upgrade_is_refused_while_a_remaining_node_is_down(monkeypatch, needs_all, size):
     status = status_of(5, [0])
     down = replace(status.nodes[0], problem="does not answer")
     cluster = ClusterOperator(timeout_s=-1)
@@ -228,7 +228,7 @@ def test_change_is_refused_while_a_node_that_stays_is_down(monkeypatch, needs_al
         hooks.shrink(cluster, "kv", size, silent, needs_all=needs_all)
 
 
-def test_rollback_without_a_primary_is_refused_only_if_it_would_drop_members(monkeypatch):
+def test_helm_rollback_without_a_primary_is_refused_only_if_it_would_drop_members(monkeypatch):
     cluster = ClusterOperator(timeout_s=-1)
     monkeypatch.setattr(cluster, "status", lambda: status_of(5, has_primary=False))
 
@@ -283,7 +283,7 @@ def run_hook(monkeypatch, tmp_path, capsys):
         ("before-rollback", ["down"] * 3, 0, ""),
     ],
 )
-def test_job_tells_why_no_node_answers(run_hook, hook, states, status, text):
+def test_helm_hook_reports_why_no_node_answers(run_hook, hook, states, status, text):
     found, output = run_hook(hook, states)
 
     assert (found, text in output) == (status, True), output
@@ -299,7 +299,9 @@ def test_job_tells_why_no_node_answers(run_hook, hook, states, status, text):
         (["KV_STORE_SERVICE_HOST", "PASSWORD_IS_RANDOM"], True, 1, "auth.existingSecret=kv-store"),
     ],
 )
-def test_only_the_first_sync_needs_no_dns(run_hook, variables, has_secret, status, text):
+def test_upgrade_hook_tolerates_failing_dns_only_on_the_first_deployment(
+    run_hook, variables, has_secret, status, text
+):
     found, output = run_hook(
         "before-upgrade", ["fails"] * 3, "MAY_BE_FIRST_SYNC", *variables, has_secret=has_secret
     )
@@ -316,7 +318,7 @@ def without_names(dns):
     ("dns", "serves", "seconds"),
     [("fails", True, 1000), ("fails", False, hooks.OUTAGE_S_MAX + 1), ("unknown name", True, 0)],
 )
-def test_node_that_serves_keeps_running_while_dns_fails(dns, serves, seconds):
+def test_stop_hook_keeps_a_serving_node_running_while_dns_fails(dns, serves, seconds):
     statuses = [*[without_names(dns)] * 1000, status_of(3)]
 
     assert wait_through(statuses, is_node_serving=lambda: serves)[0] == seconds

@@ -43,7 +43,7 @@ def run(capsys: Any, endpoint: object, *flags: str) -> tuple[int, str]:
     return status, "".join(capsys.readouterr())
 
 
-def test_tables_fit_80_columns_and_keys_stay_text(trio: Cluster, capsys: Any) -> None:
+def test_memory_report_fits_80_columns_and_escapes_key_names(trio: Cluster, capsys: Any) -> None:
     status, text = run(capsys, trio.address(WITNESS))
 
     assert status == 0
@@ -55,7 +55,7 @@ def test_tables_fit_80_columns_and_keys_stay_text(trio: Cluster, capsys: Any) ->
     assert max(map(len, text.splitlines())) <= 80
 
 
-def test_json_has_the_hits_of_all_nodes(trio: Cluster, capsys: Any) -> None:
+def test_json_memory_report_sums_the_keyspace_hits_of_all_nodes(trio: Cluster, capsys: Any) -> None:
     with trio.resp("node1") as client:
         client.ask("CONFIG", "RESETSTAT")
     for node_id in trio.others(WITNESS):
@@ -68,7 +68,7 @@ def test_json_has_the_hits_of_all_nodes(trio: Cluster, capsys: Any) -> None:
     assert report["largest_keys"][0]["key"].encode(errors="surrogateescape") == ODD_NAME
 
 
-def test_user_without_the_permission_is_told_the_rules(trio: Cluster, capsys: Any) -> None:
+def test_memory_report_names_the_acl_rules_that_the_user_lacks(trio: Cluster, capsys: Any) -> None:
     with trio.resp(trio.primary()) as client:
         client.ask("ACL", "SETUSER", "ann", "on", ">pw", "+@all", "-memory")
 
@@ -78,7 +78,7 @@ def test_user_without_the_permission_is_told_the_rules(trio: Cluster, capsys: An
     assert "+memory|overview" in text
 
 
-def test_scan_when_its_node_dies_then_another_continues(
+def test_memory_scan_continues_on_another_node_when_its_node_dies(
     trio: Cluster, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     victims, build_report = [trio.primary()], memory.build_report
@@ -98,7 +98,9 @@ def test_scan_when_its_node_dies_then_another_continues(
     assert (victims, report["total"]["keys"]) == ([], 3002)
 
 
-def test_older_node_is_named_with_its_version(tmp_path: Path, capsys: Any) -> None:
+def test_memory_report_says_that_an_older_node_needs_an_upgrade(
+    tmp_path: Path, capsys: Any
+) -> None:
     with Cluster(nodes=1, server_script=older_program(tmp_path, "0.7.0")) as cluster:
         address = cluster.address("node1")
         status, text = run(capsys, address)

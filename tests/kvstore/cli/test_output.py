@@ -8,7 +8,7 @@ import sys
 from kvstore.cli.output import stdout_console
 
 
-def test_console_when_the_encoding_lacks_a_character_then_it_is_escaped(monkeypatch):
+def test_console_escapes_characters_that_its_encoding_lacks(monkeypatch):
     stream = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", stream)
 

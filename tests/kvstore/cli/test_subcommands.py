@@ -63,7 +63,7 @@ def exit_of(line: str, capsys) -> tuple[object, str]:
         ("certs d --hosts a", "certs --to d --hosts a"),
     ],
 )
-def test_subcommand_means_what_the_action_flag_means(new: str, old: str) -> None:
+def test_subcommand_parses_the_same_as_the_legacy_action_flag(new: str, old: str) -> None:
     assert parsed(new) == parsed(f"--action {old}")
 
 
@@ -79,7 +79,7 @@ def test_help_of_a_subcommand_has_only_its_flags_and_examples_that_parse(name: s
         assert parsed(example)["action"] == name
 
 
-def test_overview_fits_on_one_screen(capsys) -> None:
+def test_top_level_help_fits_on_one_screen(capsys) -> None:
     status, text = exit_of("--help", capsys)
 
     assert status == 0
@@ -116,14 +116,16 @@ def test_overview_fits_on_one_screen(capsys) -> None:
         ("completion csh", "only for bash, zsh, fish"),
     ],
 )
-def test_mistake_exits_with_2_and_says_what_is_right(line: str, message: str, capsys) -> None:
+def test_usage_error_exits_with_2_and_shows_the_correct_usage(
+    line: str, message: str, capsys
+) -> None:
     status, text = exit_of(line, capsys)
 
     assert status == 2
     assert message in text
 
 
-def test_hints_are_in_the_spelling_that_was_typed(capsys) -> None:
+def test_hints_use_subcommand_or_action_flag_syntax_as_the_user_did(capsys) -> None:
     port = str(find_free_ports(3)[0])
 
     assert main(["restart", "--base-port", port]) == 1
@@ -147,7 +149,7 @@ def test_hints_are_in_the_spelling_that_was_typed(capsys) -> None:
         ("verify f", []),
     ],
 )
-def test_variable_names_the_cluster_unless_a_flag_does(line: str, hosts, monkeypatch) -> None:
+def test_kv_endpoints_selects_the_cluster_unless_a_flag_does(line: str, hosts, monkeypatch) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", "far:1")
 
     assert [address.host for address in parsed(line).get("endpoints", ())] == hosts
@@ -169,7 +171,7 @@ def test_variable_names_the_cluster_unless_a_flag_does(line: str, hosts, monkeyp
         "restore --at 1:00 --to f",
     ],
 )
-def test_local_subcommand_refuses_another_cluster_than_the_variable_names(
+def test_local_subcommand_is_refused_if_kv_endpoints_names_another_cluster(
     line: str, monkeypatch, capsys, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda manager, options: 0)
@@ -183,7 +185,7 @@ def test_local_subcommand_refuses_another_cluster_than_the_variable_names(
 
 
 @pytest.mark.parametrize(("endpoint", "status"), [("127.0.0.1:7001", 10), ("127.0.0.1:8001", 20)])
-def test_variable_that_names_the_local_cluster_leaves_it_to_its_manager(
+def test_kv_endpoints_that_names_the_local_cluster_uses_the_local_manager(
     endpoint: str, status: int, monkeypatch
 ) -> None:
     """Only that restarts nodes in monitor, and moves a removed node's data aside."""
@@ -205,21 +207,21 @@ def test_status_without_a_cluster_says_so_instead_of_showing_dead_nodes(capsys) 
     assert "there is no cluster in typo/" in capsys.readouterr().err
 
 
-def test_wrong_variable_is_named_by_the_manager_and_ignored_by_a_server(monkeypatch, capsys):
+def test_invalid_kv_endpoints_is_reported_by_the_cli_and_ignored_by_the_server(monkeypatch, capsys):
     monkeypatch.setenv("KV_ENDPOINTS", ":1")
 
     assert "KV_ENDPOINTS: expected HOST:PORT" in exit_of("status", capsys)[1]
     assert parse_settings([], {"KV_ENDPOINTS": "nonsense"}) == parse_settings([], {})
 
 
-def test_version_prints_what_the_flag_prints(capsys) -> None:
+def test_version_subcommand_prints_the_same_as_the_version_flag(capsys) -> None:
     assert main(["version"]) == 0
     text = capsys.readouterr().out
 
     assert exit_of("--version", capsys) == (0, text)
 
 
-def test_every_flag_of_the_table_belongs_to_a_subcommand() -> None:
+def test_every_cli_flag_belongs_to_a_subcommand() -> None:
     used = {flag for row in SUBCOMMANDS.values() for flag in (*row.flags, row.operand_flag)}
 
     assert used - {""} == set(FLAGS)
@@ -261,7 +263,7 @@ def test_completion_script_is_valid_in_its_shell(shell: str, capsys) -> None:
 
 
 @pytest.mark.parametrize(("size", "warns"), [("512", True), ("512mb", False), ("0", False)])
-def test_start_when_max_memory_lacks_its_unit_then_warns(
+def test_kv_cluster_start_warns_if_max_memory_lacks_a_unit(
     size, warns, tmp_path, monkeypatch, capsys
 ) -> None:
     monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda *_: 0)

@@ -17,7 +17,7 @@ from tests.support.program import ROOT
 pytestmark = pytest.mark.slow
 
 
-def test_top_in_a_small_terminal_shows_problems_and_rates_until_q(tmp_path):
+def test_kv_cluster_top_shows_problems_and_rates_in_an_80_by_24_terminal(tmp_path):
     with local_cluster(tmp_path, "--max-memory=64mb", nodes=1) as cluster:
         (node,) = cluster.nodes
         client = node.connect()

@@ -44,7 +44,7 @@ def other() -> Iterator[FakeCluster]:
 
 
 @pytest.mark.slow
-def test_advertised_address_when_nothing_answers_there_then_it_is_no_matter(
+def test_client_uses_its_seed_addresses_if_the_advertised_one_is_unreachable(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client finds each primary under an address that it was given, and then always calls there."""
@@ -69,7 +69,7 @@ def test_advertised_address_when_nothing_answers_there_then_it_is_no_matter(
     assert dialled == {Address.parse(text): 1 for text in cluster.addresses} | {Address(*deaf): 1}
 
 
-def test_primary_when_its_address_is_out_of_reach_then_the_error_names_both(
+def test_client_error_names_the_unreachable_primary_and_the_node_that_pointed_to_it(
     cluster: FakeCluster, pauses: Pauses
 ) -> None:
     """It names the node that answers, and the address that this node gives for the primary."""
@@ -85,7 +85,7 @@ def test_primary_when_its_address_is_out_of_reach_then_the_error_names_both(
 
 
 @pytest.mark.slow
-def test_redirect_when_it_leads_to_a_silent_address_then_the_node_is_not_asked_without_a_pause(
+def test_client_backs_off_when_redirected_to_a_silent_address(
     cluster: FakeCluster,
 ) -> None:
     """That holds even if it was an earlier call that met the silence."""
@@ -102,7 +102,7 @@ def test_redirect_when_it_leads_to_a_silent_address_then_the_node_is_not_asked_w
     assert cluster.received["node1"] < 30
 
 
-def test_silent_node_when_it_is_back_then_it_is_found_again(cluster: FakeCluster) -> None:
+def test_client_skips_an_unreachable_node_only_temporarily(cluster: FakeCluster) -> None:
     """It is passed over only for a while, and not at all if there is no other node."""
     directory = NodeDirectory([Address.parse(text) for text in cluster.addresses[:2]])
     first, second = directory.nodes()
@@ -119,7 +119,7 @@ def test_silent_node_when_it_is_back_then_it_is_found_again(cluster: FakeCluster
 
 
 @pytest.mark.filterwarnings("error")
-def test_node_when_it_hangs_at_the_login_then_the_connection_is_closed() -> None:
+def test_client_closes_the_connection_to_a_node_that_hangs_at_login() -> None:
     """Python would warn of each socket that is forgotten."""
     with (
         socket.create_server(("127.0.0.1", 0)) as hanging,
@@ -140,7 +140,7 @@ def test_node_when_it_hangs_at_the_login_then_the_connection_is_closed() -> None
     ],
     ids=str,
 )
-def test_client_passes_over_a_node_that_can_take_no_login(
+def test_client_skips_a_node_that_cannot_process_logins(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, refusal: KVError
 ) -> None:
     usual_answer = cluster.answer
@@ -160,7 +160,7 @@ def test_client_passes_over_a_node_that_can_take_no_login(
 # ---- Addresses that belong to another cluster ----------------------------------------------------
 
 
-def test_node_of_another_cluster_when_it_has_a_dead_ones_address_then_is_passed_over(
+def test_client_skips_a_node_of_another_cluster_at_a_known_address(
     cluster: FakeCluster, other: FakeCluster
 ) -> None:
     """It would take the write, and nobody would find that write again."""
@@ -183,7 +183,7 @@ def rebootstrap(cluster: FakeCluster) -> None:
         node.hang_up()
 
 
-def test_cluster_when_bootstrapped_again_then_running_clients_continue(
+def test_clients_open_new_sessions_after_the_cluster_is_bootstrapped_again(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each client opens a new session. In the new cluster the old id may belong to somebody else."""
@@ -208,7 +208,7 @@ def test_cluster_when_bootstrapped_again_then_running_clients_continue(
     assert not [reply for reply in replies if isinstance(reply, KVError)]
 
 
-def test_cluster_when_only_a_part_of_it_is_another_yet_then_clients_wait_for_the_majority(
+def test_client_switches_to_a_new_cluster_only_once_a_majority_of_nodes_has(
     cluster: FakeCluster, other: FakeCluster, pauses: Pauses
 ) -> None:
     """The nodes of a restored cluster start one after the other, and one old node still runs."""
@@ -234,7 +234,7 @@ def test_cluster_when_only_a_part_of_it_is_another_yet_then_clients_wait_for_the
     assert cluster.done == {"INCRBY": 1}
 
 
-def test_write_when_the_cluster_is_replaced_before_its_answer_then_is_unknown(
+def test_write_outcome_is_unknown_if_the_cluster_is_replaced_before_the_reply(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The old cluster may have done it. Asking the new one could do it a second time."""
@@ -248,7 +248,7 @@ def test_write_when_the_cluster_is_replaced_before_its_answer_then_is_unknown(
     assert client.incr("n") == 1
 
 
-def test_node_when_it_has_joined_no_cluster_yet_then_is_passed_over(
+def test_client_skips_a_node_that_has_joined_no_cluster(
     cluster: FakeCluster, other: FakeCluster
 ) -> None:
     """It may still join any cluster."""
@@ -259,13 +259,13 @@ def test_node_when_it_has_joined_no_cluster_yet_then_is_passed_over(
     assert not other.received
 
 
-def test_address_when_a_redis_is_there_then_the_error_says_so() -> None:
+def test_client_error_says_that_the_server_may_be_a_plain_redis() -> None:
     """Its port is the default of both."""
     with pytest.raises(ConnectionError, match="no node of KV Store, maybe Redis"):
         ClusterView.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
 
 
-def test_view_when_a_learner_serves_another_machine_then_it_is_no_address_to_try() -> None:
+def test_client_does_not_discover_permanent_learners_as_nodes_to_try() -> None:
     """Older nodes do not report which members are permanent learners."""
     members = [{"host": "10.0.0.1", "port": 6379, "voter": True}]
     members += [{"host": "10.0.0.2", "port": 6379, "voter": False}]
@@ -279,7 +279,7 @@ def test_view_when_a_learner_serves_another_machine_then_it_is_no_address_to_try
 
 
 @pytest.mark.cluster
-def test_cluster_when_it_is_restored_under_running_clients_then_they_go_on(tmp_path: Path) -> None:
+def test_running_clients_keep_working_after_the_cluster_is_restored(tmp_path: Path) -> None:
     """On real nodes: take a backup, write more, restore the backup."""
     silent: dict[str, Any] = {"report": lambda line: None, "progress": lambda line: None}
     with Cluster(*STEADY_TIMERS) as cluster:
@@ -305,7 +305,7 @@ def test_cluster_when_it_is_restored_under_running_clients_then_they_go_on(tmp_p
 
 
 @pytest.mark.slow
-def test_nodes_when_all_miss_the_first_timeout_then_each_pass_waits_twice_as_long(
+def test_client_doubles_its_connect_timeout_after_each_failed_pass_over_the_nodes(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     timeouts_s: list[float] = []
@@ -328,7 +328,7 @@ def test_nodes_when_all_miss_the_first_timeout_then_each_pass_waits_twice_as_lon
     assert timeouts_s == [CONNECT_S_MIN, 2, 4]
 
 
-def test_node_when_its_last_answer_was_slow_then_the_next_call_waits_longer_at_once(
+def test_client_starts_with_a_longer_timeout_for_a_node_that_was_slow(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise every call would lose a pass over the nodes."""

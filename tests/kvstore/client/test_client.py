@@ -83,7 +83,7 @@ def params(calls: dict[str, Call]) -> pytest.MarkDecorator:
 # ---- Values --------------------------------------------------------------------------------------
 
 
-def test_values_when_stored_then_are_read_back(client: KVStoreClient) -> None:
+def test_client_stores_reads_lists_and_deletes_values(client: KVStoreClient) -> None:
     """set, get, mget, mset, exists, keys and delete do what Redis' commands of the same names do."""
     assert client.set("a", {"x": [1, None]})
     client.mset({"b": 2, "c": "three"})
@@ -101,7 +101,7 @@ def test_values_when_stored_then_are_read_back(client: KVStoreClient) -> None:
     assert client.dbsize() == 0
 
 
-def test_changes_when_made_then_the_result_is_returned(client: KVStoreClient) -> None:
+def test_client_returns_the_results_of_set_incr_decr_and_append(client: KVStoreClient) -> None:
     """set returns False if nx found the key, or xx did not; incr, decr and append the result."""
     assert not client.set("k", 1, xx=True)
     assert client.set("k", 2, nx=True)
@@ -114,7 +114,9 @@ def test_changes_when_made_then_the_result_is_returned(client: KVStoreClient) ->
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_ttl_when_there_is_none_then_differs_from_no_key(client: KVStoreClient) -> None:
+def test_client_ttl_is_infinite_without_an_expiry_and_none_without_a_key(
+    client: KVStoreClient,
+) -> None:
     """ttl returns the seconds left, inf for a key that never expires, None for no key."""
     client.set("k", 1, ttl_s=math.inf)
     assert client.ttl("k") == math.inf
@@ -132,7 +134,7 @@ def test_ttl_when_there_is_none_then_differs_from_no_key(client: KVStoreClient) 
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_ttl_when_a_value_is_replaced_then_stays_if_that_was_asked_for(
+def test_client_set_and_cas_keep_the_ttl_only_if_asked(
     client: KVStoreClient,
 ) -> None:
     """A session whose expiry is lost would be valid for ever."""
@@ -148,7 +150,7 @@ def test_ttl_when_a_value_is_replaced_then_stays_if_that_was_asked_for(
 
 @pytest.mark.parametrize("options", [{}, {"ttl_s": 5}, {"keep_ttl": True}, {"ttl_s": math.inf}])
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_cas_when_the_version_is_old_then_returns_the_current_one_and_changes_nothing(
+def test_cas_with_an_old_version_reports_the_current_one_and_changes_nothing(
     client: KVStoreClient, options: dict[str, Any]
 ) -> None:
     """The expiry stays as well."""
@@ -165,7 +167,9 @@ def test_cas_when_the_version_is_old_then_returns_the_current_one_and_changes_no
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_ttl_when_a_counter_is_created_then_begins_at_once(client: KVStoreClient) -> None:
+def test_client_incr_and_append_set_the_ttl_only_when_creating_the_key(
+    client: KVStoreClient,
+) -> None:
     """A rate limiter that dies between incr and expire would lock a user out for ever."""
     assert client.incr("logins", ttl_s=100) == 1
     assert client.incr("logins", 2, ttl_s=500) == 3
@@ -184,13 +188,13 @@ def test_ttl_when_a_counter_is_created_then_begins_at_once(client: KVStoreClient
     assert client.get("n") is None
 
 
-def test_ttl_when_it_is_both_new_and_kept_then_is_refused(client: KVStoreClient) -> None:
+def test_client_refuses_a_new_ttl_combined_with_keep_ttl(client: KVStoreClient) -> None:
     for call in (client.set, partial(client.cas, version=0)):
         with pytest.raises(BadRequestError, match="keep the old one"):
             call("k", 1, ttl_s=5, keep_ttl=True)
 
 
-def test_transaction_when_it_is_refused_then_nothing_of_it_is_done(
+def test_client_runs_no_command_of_a_transaction_if_multi_is_denied(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A user's rules may forbid MULTI alone. Then the commands behind it would be done one by one."""
@@ -206,13 +210,13 @@ def test_transaction_when_it_is_refused_then_nothing_of_it_is_done(
     assert client.get("k") is None
 
 
-def test_keys_when_there_are_none_then_nothing_is_asked(client: KVStoreClient) -> None:
+def test_client_sends_no_request_for_an_empty_list_of_keys(client: KVStoreClient) -> None:
     """As after ``delete(*client.keys("old:*"))``."""
     assert (client.delete(), client.exists(), client.mget([])) == (0, 0, [])
     client.mset({})
 
 
-def test_key_when_it_is_bytes_or_a_number_then_means_its_text(client: KVStoreClient) -> None:
+def test_client_accepts_bytes_and_numbers_as_keys(client: KVStoreClient) -> None:
     """It can't mean anything else. A key that is no UTF-8 can be listed and read, too."""
     client.mset({"a": 1, "7": 2})
     client.execute("SET", b"\xff\x00", "v")
@@ -241,7 +245,7 @@ def test_key_when_it_is_bytes_or_a_number_then_means_its_text(client: KVStoreCli
         (lambda client: client.set("k", {1, 2}), ""),
     ],
 )
-def test_argument_when_it_has_a_wrong_type_then_is_refused_with_what_to_write(
+def test_client_refuses_an_argument_of_the_wrong_type_with_advice(
     cluster: FakeCluster, client: KVStoreClient, call: Callable[[Any], object], advice: str
 ) -> None:
     """Else the text of a list, such as "['a', 'b']", would silently be another key."""
@@ -263,7 +267,7 @@ JSON = st.recursive(
 
 
 @pytest.mark.proof
-def test_any_json_value_when_stored_then_round_trips_with_its_type() -> None:
+def test_any_json_value_round_trips_with_its_type() -> None:
     """A value comes back with its type. Text that looks like JSON stays text."""
     with FakeCluster(1) as nodes, KVStoreClient(nodes.addresses) as client:
 
@@ -279,7 +283,7 @@ def test_any_json_value_when_stored_then_round_trips_with_its_type() -> None:
 # ---- Finding the primary -------------------------------------------------------------------------
 
 
-def test_redirect_when_received_then_is_followed_and_remembered(cluster: FakeCluster) -> None:
+def test_client_follows_and_remembers_a_redirect(cluster: FakeCluster) -> None:
     """MOVED names the primary, and from then on the client asks it first."""
     cluster.primary = cluster.nodes[1]
     with KVStoreClient(cluster.addresses[1:2]) as client:
@@ -293,7 +297,9 @@ def test_redirect_when_received_then_is_followed_and_remembered(cluster: FakeClu
     assert cluster.received == {"node2": 3, "node3": 3}
 
 
-def test_primary_when_another_node_was_given_then_is_asked_at_once(cluster: FakeCluster) -> None:
+def test_client_sends_requests_straight_to_the_primary_when_given_a_secondary(
+    cluster: FakeCluster,
+) -> None:
     """Any node would do it, but the primary is faster."""
     cluster.primary = cluster.nodes[2]
     with KVStoreClient(cluster.addresses[1:2]) as client:
@@ -302,7 +308,7 @@ def test_primary_when_another_node_was_given_then_is_asked_at_once(cluster: Fake
     assert cluster.received == {"node3": 3}
 
 
-def test_members_when_learned_then_survive_the_address_that_was_given(cluster: FakeCluster) -> None:
+def test_client_uses_discovered_members_after_its_seed_node_dies(cluster: FakeCluster) -> None:
     """One address is enough: the client learns the others from the cluster."""
     with KVStoreClient(cluster.addresses[:1]) as client:
         client.set("k", 1)
@@ -315,9 +321,7 @@ def test_members_when_learned_then_survive_the_address_that_was_given(cluster: F
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_dead", [True, False], ids=["a dead primary is named", "none is"])
-def test_primary_when_a_new_one_comes_in_time_then_is_waited_for(
-    cluster: FakeCluster, is_dead: bool
-) -> None:
+def test_client_waits_for_a_new_primary(cluster: FakeCluster, is_dead: bool) -> None:
     """Secondaries may still name the dead primary. They are asked again until they name another."""
     if is_dead:
         cluster.nodes[0].kill()
@@ -332,7 +336,7 @@ def test_primary_when_a_new_one_comes_in_time_then_is_waited_for(
     assert cluster.done["SET"] == 1
 
 
-def test_redirect_when_nodes_point_at_each_other_then_ends_with_the_deadline(
+def test_client_ends_a_redirect_loop_at_the_deadline(
     pauses: Pauses,
 ) -> None:
     """Pauses slow a redirect loop down, and the deadline ends it."""
@@ -348,7 +352,7 @@ def test_redirect_when_nodes_point_at_each_other_then_ends_with_the_deadline(
         assert sum((one.received + other.received).values()) < 30
 
 
-def test_no_node_when_the_deadline_passes_then_says_what_each_said(pauses: Pauses) -> None:
+def test_client_error_at_the_deadline_lists_each_nodes_failure(pauses: Pauses) -> None:
     """The error comes at the deadline, is definite, and says why each node was of no help."""
     with (
         closed_address() as one,
@@ -364,7 +368,7 @@ def test_no_node_when_the_deadline_passes_then_says_what_each_said(pauses: Pause
 
 
 @pytest.mark.slow
-def test_node_when_the_deadline_cuts_off_its_last_reply_then_the_previous_one_is_reported(
+def test_client_reports_a_nodes_previous_error_if_the_deadline_cuts_off_its_reply(
     cluster: FakeCluster,
 ) -> None:
     """A node without a primary holds each request for a while: "no answer" would hide the reason."""
@@ -378,7 +382,7 @@ def test_node_when_the_deadline_cuts_off_its_last_reply_then_the_previous_one_is
 
 @pytest.mark.slow
 @pytest.mark.parametrize("greeting", [b"", b"220 mail.example ESMTP\r\n"], ids=["hangs", "other"])
-def test_node_when_it_hangs_or_is_no_store_then_no_request_is_risked_on_it(
+def test_client_sends_no_write_to_a_hung_node_or_a_foreign_server(
     cluster: FakeCluster, greeting: bytes
 ) -> None:
     """The kernel accepts connections for a hung process too, so the first request is CLUSTER."""
@@ -406,7 +410,7 @@ def test_node_when_it_hangs_or_is_no_store_then_no_request_is_risked_on_it(
     "fault", [Fault.DROPPED, Fault.DONE_AND_DROPPED, OutcomeUnknownError("no leader")], ids=str
 )
 @pytest.mark.slow
-def test_request_when_its_answer_is_lost_then_is_sent_again_and_done_once(
+def test_client_resends_after_a_lost_reply_and_a_write_runs_only_once(
     cluster: FakeCluster, client: KVStoreClient, command: str, call: Call, fault: Fault
 ) -> None:
     """A read may be executed twice. A write has a serial, so it executes once (thesis 6.3)."""
@@ -429,7 +433,7 @@ def test_request_when_its_answer_is_lost_then_is_sent_again_and_done_once(
         ("PING", "SET k new", True),
     ],
 )
-def test_read_of_a_pipeline_when_it_is_sent_again_then_it_sees_no_later_write(
+def test_resent_pipeline_read_never_sees_a_later_write_of_the_pipeline(
     cluster: FakeCluster, client: KVStoreClient, read: str, write: str, is_answered: bool
 ) -> None:
     client.set("k", "old")
@@ -442,7 +446,7 @@ def test_read_of_a_pipeline_when_it_is_sent_again_then_it_sees_no_later_write(
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_answer_when_it_was_lost_then_is_that_of_the_first_time(
+def test_resent_write_gets_the_reply_of_its_first_execution(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Executing it again would give another reply, because its first effect is now visible."""
@@ -463,7 +467,7 @@ def test_answer_when_it_was_lost_then_is_that_of_the_first_time(
     assert client.ttl("with expiry") == 100
 
 
-def test_counter_when_it_is_deleted_before_its_answer_comes_then_stays_deleted(
+def test_resent_incr_with_a_ttl_does_not_recreate_a_deleted_counter(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Sent again, the part that gives it a time to live must not create it once more."""
@@ -474,7 +478,7 @@ def test_counter_when_it_is_deleted_before_its_answer_comes_then_stays_deleted(
     assert client.get("n") is None
 
 
-def test_mismatch_when_it_is_the_answer_to_a_write_sent_again_then_is_certain(
+def test_resent_cas_reports_a_definite_version_mismatch(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The store has kept that answer under the serial. It is about the write, not the last attempt."""
@@ -487,7 +491,7 @@ def test_mismatch_when_it_is_the_answer_to_a_write_sent_again_then_is_certain(
     assert raised.value.version == version
 
 
-def test_session_when_it_is_of_no_use_then_the_next_write_opens_another(
+def test_client_opens_a_new_session_when_the_old_one_is_unusable(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """A write that was certainly not done in the old session can be done in another one."""
@@ -503,7 +507,7 @@ def test_session_when_it_is_of_no_use_then_the_next_write_opens_another(
     assert len(cluster.store.sessions) == 2
 
 
-def test_session_when_it_expires_after_an_unanswered_write_then_the_outcome_is_unknown(
+def test_write_outcome_is_unknown_if_the_session_expires_before_the_retry(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The deduplication record is gone with the session. In a new one the write might run twice."""
@@ -518,7 +522,7 @@ def test_session_when_it_expires_after_an_unanswered_write_then_the_outcome_is_u
     assert client.incr("n") == 3
 
 
-def test_session_when_writes_are_interrupted_then_the_next_ones_go_on(
+def test_interrupted_write_does_not_block_later_writes_of_the_session(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A serial that nobody waits for any more must not hold up later ones (SERIALS_MAX)."""
@@ -535,7 +539,7 @@ def test_session_when_writes_are_interrupted_then_the_next_ones_go_on(
     assert [client.incr("n") for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
-def test_session_when_a_client_writes_then_lasts_until_it_is_closed(cluster: FakeCluster) -> None:
+def test_client_session_lasts_from_the_first_write_until_close(cluster: FakeCluster) -> None:
     """It takes memory on every node. A client that only reads has none."""
     with KVStoreClient(cluster.addresses) as client:
         client.get("k")
@@ -548,7 +552,7 @@ def test_session_when_a_client_writes_then_lasts_until_it_is_closed(cluster: Fak
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_threads_when_they_share_a_client_then_lose_nothing(
+def test_threads_that_share_a_client_lose_no_write(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They share one session. There are no more connections than threads."""
@@ -563,7 +567,7 @@ def test_threads_when_they_share_a_client_then_lose_nothing(
     assert cluster.nodes[0].accepted <= 8
 
 
-def test_session_when_it_cannot_be_opened_then_reads_of_the_batch_are_answered(
+def test_batch_reads_are_answered_even_if_no_session_can_be_opened(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writes are certainly not done."""
@@ -586,7 +590,7 @@ def end_sessions(cluster: FakeCluster) -> None:
         cluster.store.apply(cluster.store.applied_index + 1, encode_payload(1, argv))
 
 
-def test_request_when_its_last_byte_never_left_then_is_sent_again(
+def test_client_resends_a_request_whose_last_byte_was_never_sent(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was certainly not done, so even a message can be sent again."""
@@ -604,7 +608,7 @@ def test_request_when_its_last_byte_never_left_then_is_sent_again(
     assert cluster.done == {"PUBLISH": 1}
 
 
-def test_batch_when_it_can_not_be_sent_then_its_last_request_is_certainly_not_done(
+def test_client_resends_only_the_last_publish_of_a_batch_whose_send_failed(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The earlier requests may have been sent, and a message must not be published twice."""
@@ -623,7 +627,7 @@ def test_batch_when_it_can_not_be_sent_then_its_last_request_is_certainly_not_do
     assert cluster.done == {"PUBLISH": 1}
 
 
-def test_idle_connection_when_the_node_has_closed_it_then_is_not_used(
+def test_client_discards_an_idle_connection_that_the_node_has_closed(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Else the outcome of the first incr after a failover would be unknown for no reason."""
@@ -635,7 +639,7 @@ def test_idle_connection_when_the_node_has_closed_it_then_is_not_used(
 
 
 @pytest.mark.slow
-def test_silent_primary_when_asked_to_read_then_another_attempt_is_made(
+def test_client_retries_a_read_when_the_primary_is_silent(
     cluster: FakeCluster,
 ) -> None:
     """A request that can be repeated does not spend all its time on one silent node."""
@@ -652,7 +656,7 @@ def test_silent_primary_when_asked_to_read_then_another_attempt_is_made(
     ("command", "error"),
     [("SET", OutcomeUnknownError), ("INCRBY", OutcomeUnknownError), ("GET", NoPrimaryError)],
 )
-def test_silence_when_the_deadline_passes_then_only_a_read_is_surely_not_done(
+def test_timeout_is_a_definite_failure_for_a_read_but_unknown_for_a_write(
     cluster: FakeCluster, command: str, error: type[Exception]
 ) -> None:
     """After a time-out the outcome of a write is unknown (thesis 6.3)."""
@@ -664,7 +668,7 @@ def test_silence_when_the_deadline_passes_then_only_a_read_is_surely_not_done(
 @pytest.mark.parametrize(
     ("first", "error"), [([], NoSpaceError), ([Fault.DONE_AND_DROPPED], OutcomeUnknownError)]
 )
-def test_write_when_it_is_refused_then_that_is_definite_for_an_only_attempt(
+def test_write_error_is_definite_only_if_no_earlier_attempt_may_have_run(
     cluster: FakeCluster, client: KVStoreClient, first: list[Fault], error: type[KVError]
 ) -> None:
     """A definite error is about the last attempt only. The first one may have been done (G4)."""
@@ -674,7 +678,7 @@ def test_write_when_it_is_refused_then_that_is_definite_for_an_only_attempt(
         client.set("k", 1)
 
 
-def test_write_when_nodes_let_the_client_in_no_more_then_is_unknown_if_it_may_have_been_done(
+def test_write_outcome_is_unknown_if_the_password_changes_before_the_retry(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The password was changed just when the answer got lost."""
@@ -689,7 +693,7 @@ def test_write_when_nodes_let_the_client_in_no_more_then_is_unknown_if_it_may_ha
 
 
 @pytest.mark.parametrize("request_", [["PUBLISH", "c", "m"], ["EVAL", "return 1", "0"]])
-def test_request_when_no_session_can_deduplicate_it_then_is_sent_once(
+def test_client_does_not_resend_a_request_that_no_session_can_deduplicate(
     cluster: FakeCluster, client: KVStoreClient, request_: list[str]
 ) -> None:
     """Scripts and messages are not idempotent. If the reply is lost, the caller has to decide."""
@@ -701,7 +705,7 @@ def test_request_when_no_session_can_deduplicate_it_then_is_sent_once(
     assert cluster.done[request_[0]] == 1
 
 
-def test_busy_primary_when_it_recovers_then_the_request_is_done(
+def test_client_retries_at_the_same_primary_after_a_busy_error(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """BUSY means "not done", so the same node is asked again, and not the secondaries."""
@@ -713,7 +717,7 @@ def test_busy_primary_when_it_recovers_then_the_request_is_done(
     assert cluster.received - before == {"node1": 3}
 
 
-def test_busy_primary_when_it_stays_so_then_busy_is_the_answer(
+def test_client_raises_busy_if_the_primary_stays_busy_until_the_deadline(
     cluster: FakeCluster, pauses: Pauses
 ) -> None:
     """The deadline does not turn BUSY into another error."""
@@ -724,7 +728,7 @@ def test_busy_primary_when_it_stays_so_then_busy_is_the_answer(
     assert pauses.now_s == 5.0
 
 
-def test_backoff_when_it_grows_then_doubles_up_to_the_limit_with_jitter() -> None:
+def test_backoff_doubles_up_to_its_limit_with_jitter() -> None:
     """Back-off with jitter: many clients do not come back all at once."""
     pauses = list(itertools.islice(client_module._backoff_delays(), 12))
 
@@ -737,7 +741,7 @@ def test_backoff_when_it_grows_then_doubles_up_to_the_limit_with_jitter() -> Non
 # ---- Many at once --------------------------------------------------------------------------------
 
 
-def test_batch_when_the_connection_breaks_then_each_request_is_judged_for_itself(
+def test_each_request_of_a_batch_runs_once_despite_a_broken_connection(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """One is refused, one done without an answer, one never seen. In the end each is done once."""
@@ -752,7 +756,7 @@ def test_batch_when_the_connection_breaks_then_each_request_is_judged_for_itself
     assert cluster.done == {"INCR": 2, "SET": 2}
 
 
-def test_batch_when_it_takes_all_the_time_then_the_rest_says_so(
+def test_batch_timeout_error_says_how_many_requests_were_answered(
     cluster: FakeCluster, pauses: Pauses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The primary did answer, so it is not to blame. The requests are just too many."""
@@ -771,7 +775,7 @@ def test_batch_when_it_takes_all_the_time_then_the_rest_says_so(
 
 
 @pytest.mark.slow
-def test_batch_when_large_then_neither_side_waits_for_the_other(client: KVStoreClient) -> None:
+def test_large_batch_does_not_deadlock_on_full_socket_buffers(client: KVStoreClient) -> None:
     """No socket's buffers hold 16 MiB each way, so replies are read while requests are sent."""
     for size, count in ((32 * 1024, 512), (3 * client_module.CHUNK_BYTES_MAX, 1)):
         value = "x" * size
@@ -784,7 +788,7 @@ def test_batch_when_large_then_neither_side_waits_for_the_other(client: KVStoreC
 # ---- The client itself ---------------------------------------------------------------------------
 
 
-def test_status_when_requested_then_describes_one_node_or_all(
+def test_client_returns_the_status_of_one_node_or_of_all(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Any node answers STATUS about itself. A node that does not answer is None."""
@@ -811,14 +815,14 @@ def test_status_when_requested_then_describes_one_node_or_all(
         ("BACKUP", "^BACKUP is not supported by this client: .*cluster_manager.py backup"),
     ],
 )
-def test_request_when_it_concerns_the_connection_then_is_refused(
+def test_client_refuses_commands_that_depend_on_a_single_connection(
     client: KVStoreClient, name: str, why: str
 ) -> None:
     with pytest.raises(BadRequestError, match=why):
         client.execute(name)
 
 
-def test_node_that_closes_on_a_request_when_it_said_why_then_that_is_the_answer(
+def test_client_raises_the_error_that_a_node_sent_before_hanging_up(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node hung up while the client was sending. Its earlier replies can still be read."""
@@ -838,7 +842,7 @@ def test_node_that_closes_on_a_request_when_it_said_why_then_that_is_the_answer(
         client.cas("k", "v", 0)
 
 
-def test_client_when_closed_then_says_so(cluster: FakeCluster) -> None:
+def test_closed_client_raises_an_error_on_use(cluster: FakeCluster) -> None:
     """No call silently opens new connections after close. A node that is named is still asked."""
     client = KVStoreClient(",".join(cluster.addresses))  # as on the command lines
     with client:
@@ -850,14 +854,14 @@ def test_client_when_closed_then_says_so(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "6379", "localhost:", ":6379", "h:0", "h:65536", "h:x"])
-def test_address_when_malformed_then_is_refused(text: str) -> None:
+def test_client_refuses_a_malformed_address(text: str) -> None:
     """An address is HOST[:PORT]. A mistake shows at once, not at the first call."""
     with pytest.raises(ValueError, match=f"^expected .*, not {text!r}$"):
         KVStoreClient([text])
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, math.nan, math.inf])
-def test_timeout_when_a_socket_could_not_take_it_then_is_refused(timeout_s: float) -> None:
+def test_client_refuses_a_timeout_that_a_socket_cannot_use(timeout_s: float) -> None:
     """Infinity means "never" for ``ttl_s`` and ``wait_s``, so it will be tried here too."""
     with pytest.raises(ValueError, match="timeout_s must be"):
         KVStoreClient(timeout_s=timeout_s)

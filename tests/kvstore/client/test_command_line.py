@@ -78,7 +78,7 @@ def test_status_is_a_table_on_a_terminal_and_json_in_a_pipe(kv, capsys, monkeypa
     assert "keys     1\n" in capsys.readouterr().out
 
 
-def test_single_command_prints_raw_lines_and_a_status_for_scripts(kv, capsysbinary) -> None:
+def test_kv_client_command_prints_raw_output_and_sets_the_exit_status(kv, capsysbinary) -> None:
     def run(*arguments: str) -> tuple[int, bytes]:
         return main(arguments), capsysbinary.readouterr().out
 
@@ -91,7 +91,9 @@ def test_single_command_prints_raw_lines_and_a_status_for_scripts(kv, capsysbina
     assert run("HELP", "set")[1].startswith(b"SET key value")
 
 
-def test_last_argument_from_standard_input_keeps_every_byte(kv, monkeypatch, capsysbinary) -> None:
+def test_kv_client_reads_the_last_argument_from_stdin_byte_for_byte(
+    kv, monkeypatch, capsysbinary
+) -> None:
     value = b"\xef\xbb\xbf" + bytes(range(256)) + b"\r\n"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(value), "utf-8"))
 
@@ -111,7 +113,7 @@ def test_scan_lists_the_matching_keys_raw_or_escaped(kv, capsys) -> None:
     assert capsys.readouterr().out == '"a\\n\\u001b"\n'
 
 
-def test_scan_ends_when_nobody_reads(kv, monkeypatch) -> None:
+def test_kv_client_scan_stops_when_its_output_pipe_is_closed(kv, monkeypatch) -> None:
     requests = []
 
     def endless_scan(_: KVStoreClient, *argv: object) -> object:
@@ -128,7 +130,7 @@ def test_scan_ends_when_nobody_reads(kv, monkeypatch) -> None:
     assert len(requests) == 1
 
 
-def test_command_about_one_node_goes_to_the_named_node(kv, cluster, capsys) -> None:
+def test_kv_client_sends_status_to_the_node_named_on_the_command_line(kv, cluster, capsys) -> None:
     for node in cluster.nodes:
         assert main(["-h", node.host, "-p", str(node.port), "STATUS"]) == 0
         assert (
@@ -181,7 +183,7 @@ def test_single_command_whose_outcome_is_unknown_exits_with_4(kv, monkeypatch, c
     ("arguments", "shown"),
     [([], '"name": "Ada"\n'), (["--demo=interactive"], '1) "name"\n2) "Ada"\n')],
 )
-def test_hash_has_fields_and_values_except_for_old_scripts(
+def test_kv_client_prints_hgetall_as_pairs_except_in_legacy_mode(
     kv, monkeypatch, capsys, arguments, shown
 ):
     kv.execute("HSET", "user", "name", "Ada")
@@ -220,7 +222,7 @@ def test_transaction_runs_at_exec_and_not_after_discard(kv) -> None:
         ["WATCH 'open", "MULTI"],
     ],
 )
-def test_transaction_after_an_error_does_nothing(kv, lines: list[str]) -> None:
+def test_prompt_aborts_exec_after_an_error_in_the_transaction(kv, lines: list[str]) -> None:
     output = replies(kv, [*lines, "INCR n", "EXEC", "GET n"])
 
     assert "EXECABORT" in output[-2]
@@ -251,7 +253,7 @@ def test_exec_whose_reply_is_lost_is_not_repeated(kv, monkeypatch) -> None:
     assert kv.get("n") == 1
 
 
-def test_subscribe_shows_messages_until_ctrl_c_and_the_prompt_goes_on(kv) -> None:
+def test_prompt_shows_subscribed_messages_until_ctrl_c(kv) -> None:
     printed: list[str] = []
 
     def output(text: str) -> None:
@@ -267,7 +269,7 @@ def test_subscribe_shows_messages_until_ctrl_c_and_the_prompt_goes_on(kv) -> Non
     assert printed[-1].startswith("PONG")
 
 
-def test_idle_subscription_pings_and_hides_the_answer(kv, monkeypatch) -> None:
+def test_idle_subscription_sends_a_ping_and_hides_the_pong(kv, monkeypatch) -> None:
     pushes = NodeConnection.pushes
     steps = iter(["confirm", "silence", "pong", "message"])
 
@@ -286,7 +288,9 @@ def test_idle_subscription_pings_and_hides_the_answer(kv, monkeypatch) -> None:
         assert next(messages) == [b"message", b"c", b"hello"]
 
 
-def test_death_of_the_primary_ends_a_watch_and_renews_a_subscription(kv, cluster, capsys) -> None:
+def test_kv_client_aborts_a_watch_and_resubscribes_when_the_primary_dies(
+    kv, cluster, capsys
+) -> None:
     def typed() -> Iterator[str]:
         yield from ("WATCH n", "MULTI")
         cluster.kill_primary()

@@ -61,7 +61,7 @@ def run(cluster: FakeCluster, *arguments: str) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["basic", "collections", "replication", "json", "concurrent"])
-def test_demo_when_all_holds_then_says_so_and_leaves_no_key(cluster, capsys, name: str) -> None:
+def test_successful_demo_reports_success_and_leaves_no_keys(cluster, capsys, name: str) -> None:
     """A demonstration checks what it claims, and removes its keys."""
     agree_on(cluster.store, PROGRAM.level)
 
@@ -71,7 +71,7 @@ def test_demo_when_all_holds_then_says_so_and_leaves_no_key(cluster, capsys, nam
     assert len(cluster.store) == 0
 
 
-def test_demo_when_a_claim_is_false_then_exits_with_1(cluster, capsys, monkeypatch) -> None:
+def test_demo_exits_with_1_if_one_of_its_checks_fails(cluster, capsys, monkeypatch) -> None:
     """The keys are removed all the same."""
     monkeypatch.setattr(KVStoreClient, "exists", lambda client, *keys: len(keys))
 
@@ -81,7 +81,7 @@ def test_demo_when_a_claim_is_false_then_exits_with_1(cluster, capsys, monkeypat
     assert len(cluster.store) == 0
 
 
-def test_demo_when_the_nodes_differ_then_replication_is_not_claimed(
+def test_replication_demo_fails_if_the_nodes_hold_different_data(
     cluster: FakeCluster, monkeypatch
 ) -> None:
     """Nodes with the same applied index must have the same state hash (promise G6)."""
@@ -93,7 +93,7 @@ def test_demo_when_the_nodes_differ_then_replication_is_not_claimed(
 
 
 @pytest.mark.cluster
-def test_all_demos_when_a_real_cluster_runs_then_hold_and_kill_none_of_its_nodes(
+def test_all_demos_pass_on_a_real_cluster_without_killing_its_nodes(
     tmp_path: Path,
 ) -> None:
     """The failover demonstration only kills a node of the cluster that it has started itself."""
@@ -112,7 +112,7 @@ def test_all_demos_when_a_real_cluster_runs_then_hold_and_kill_none_of_its_nodes
         manager.stop()
 
 
-def test_demo_when_the_nodes_want_a_password_then_uses_that_of_the_environment(
+def test_demo_takes_the_password_from_the_environment(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
     """Without one, the error says how to give it."""
@@ -133,7 +133,7 @@ def test_demo_when_the_nodes_want_a_password_then_uses_that_of_the_environment(
         ("KV_TLS_CA", __file__, "a file for TLS can't be used ("),  # as with one of another user
     ],
 )
-def test_demo_when_a_file_of_the_login_is_of_no_use_then_names_it(
+def test_demo_names_an_unusable_credentials_file(
     cluster, monkeypatch, capsys, variable: str, file: str, why: str
 ) -> None:
     """It is our file, and no node's fault."""
@@ -142,7 +142,7 @@ def test_demo_when_a_file_of_the_login_is_of_no_use_then_names_it(
     assert capsys.readouterr().err.startswith(why)
 
 
-def test_demo_when_the_nodes_speak_tls_then_nobody_is_asked_for_a_password(
+def test_demo_suggests_a_ca_file_and_not_a_password_if_the_nodes_require_tls(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
     refusal = AccessError("this port speaks TLS: use rediss://")
@@ -152,7 +152,7 @@ def test_demo_when_the_nodes_speak_tls_then_nobody_is_asked_for_a_password(
     assert "use rediss://. Set KV_TLS_CA to the file with" in capsys.readouterr().err
 
 
-def test_prompt_when_no_node_can_be_used_then_says_why(
+def test_prompt_says_why_it_cannot_connect_to_any_node(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
     """A cluster may well run, and have a certificate that this client does not trust."""
@@ -166,7 +166,7 @@ def test_prompt_when_no_node_can_be_used_then_says_why(
     assert "(certificate verify failed)" in capsys.readouterr().err
 
 
-def test_command_when_a_certificate_is_not_trusted_then_names_the_flag(
+def test_kv_client_suggests_cacert_for_an_untrusted_certificate(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
     refusal = ssl.SSLCertVerificationError()
@@ -177,7 +177,7 @@ def test_command_when_a_certificate_is_not_trusted_then_names_the_flag(
     assert capsys.readouterr().err.endswith("or --cacert names the CA certificate.\n")
 
 
-def test_client_kill_when_its_reply_is_lost_then_is_not_repeated(cluster: FakeCluster) -> None:
+def test_client_kill_is_not_resent_after_a_lost_reply(cluster: FakeCluster) -> None:
     """It would hit the clients that have just reconnected."""
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
@@ -185,7 +185,7 @@ def test_client_kill_when_its_reply_is_lost_then_is_not_repeated(cluster: FakeCl
     assert cluster.done["CLIENT"] == 1
 
 
-def test_any_action_when_interrupted_then_exits_as_shells_expect(cluster, monkeypatch) -> None:
+def test_kv_client_exits_with_130_on_ctrl_c(cluster, monkeypatch) -> None:
     """The exit status is 130 after Ctrl-C."""
 
     def interrupted(*_: object) -> None:
@@ -199,7 +199,7 @@ def test_any_action_when_interrupted_then_exits_as_shells_expect(cluster, monkey
 @pytest.mark.parametrize(
     "arguments", [("--demo", "basic"), ("--demo", "interactive"), ("--load", __file__), ()]
 )
-def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
+def test_kv_client_says_how_to_start_a_cluster_if_none_runs(
     capsys, monkeypatch, arguments: tuple[str, ...]
 ) -> None:
     """This goes wrong first for everybody, so it has the most helpful message."""
@@ -228,7 +228,7 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
         ("closed", "node", "variable", "default"),
     ],
 )
-def test_local_cluster_is_used_only_if_no_other_is_named_or_has_the_default_ports(
+def test_kv_client_uses_the_local_cluster_only_if_no_other_is_named_or_on_default_ports(
     default: str, recorded: str, named_by: str, chosen: str, tmp_path: Path, monkeypatch
 ) -> None:
     addresses = {"default": DEFAULT_NODES[0], "recorded": "127.0.0.1:7379"}
@@ -278,7 +278,7 @@ def test_local_cluster_is_used_only_if_no_other_is_named_or_has_the_default_port
         ),
     ],
 )
-def test_arguments_when_wrong_then_exits_with_2_and_says_why(
+def test_kv_client_exits_with_2_and_says_why_on_bad_arguments(
     capsys, monkeypatch, arguments: str, message: str
 ) -> None:
     """The message says what to type, and shows no password."""
@@ -316,7 +316,7 @@ def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
         (["SET lock me NX", "SET lock you NX", "GET lock"], 'OK|(nothing)|"me"|'),
     ],
 )
-def test_prompt_when_asked_then_shows_reply_node_and_time(
+def test_prompt_shows_each_reply_with_its_node_and_latency(
     interact, lines: list[str], reported: str
 ) -> None:
     """With each reply comes the node that gave it, and the milliseconds that it took."""
@@ -330,7 +330,7 @@ def test_prompt_when_asked_then_shows_reply_node_and_time(
         ("\ufeffECHO c\n".encode("utf-16-le"), "it is UTF-16: save it as UTF-8"),
     ],
 )
-def test_prompt_when_it_reads_a_file_then_any_editor_may_have_saved_it(
+def test_prompt_reads_piped_input_however_an_editor_saved_it(
     cluster, monkeypatch, capsys, data: bytes, shown: str
 ) -> None:
     monkeypatch.setattr(KVStoreClient, "execute", lambda _, *argv: argv[-1])
@@ -340,7 +340,7 @@ def test_prompt_when_it_reads_a_file_then_any_editor_may_have_saved_it(
     assert shown in capsys.readouterr().out
 
 
-def test_prompt_when_a_request_fails_then_goes_on(interact) -> None:
+def test_prompt_continues_after_a_failed_request(interact) -> None:
     """An error is a reply like any other, and ``quit`` ends the prompt."""
     bad = ["NOSUCH x", "SET k", "INCR", 'GET "x', "GET / HTTP/1.1", "*1", "READONLY", "SET k text"]
     out = interact(*bad, "INCR k", "GET k", "quit", "GET k")
@@ -349,7 +349,7 @@ def test_prompt_when_a_request_fails_then_goes_on(interact) -> None:
     assert out.count('"text"') == 1
 
 
-def test_login_when_typed_then_counts_on_every_node(cluster: FakeCluster, capsys) -> None:
+def test_auth_at_the_prompt_applies_to_every_node(cluster: FakeCluster, capsys) -> None:
     """A client has many connections, and AUTH is for all of them. A wrong password changes nothing.
 
     After a failover between two lines, only the name of the node changes.
@@ -375,7 +375,7 @@ def test_login_when_typed_then_counts_on_every_node(cluster: FakeCluster, capsys
     assert others[-4::2] == cluster.addresses[:2]
 
 
-def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
+def test_select_at_the_prompt_shows_the_database_number_in_the_prompt(
     cluster: FakeCluster, monkeypatch
 ) -> None:
     """For one connection only, a failover would silently lead back to database 0."""
@@ -417,7 +417,7 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
         ("DEL 'a b", "unbalanced quotes"),
     ],
 )
-def test_prompt_when_a_request_is_mistyped_then_says_what_would_be_right(
+def test_prompt_suggests_a_correction_for_a_mistyped_request(
     cluster: FakeCluster, line: str, advice: str
 ) -> None:
     output: list[str] = []
@@ -428,7 +428,7 @@ def test_prompt_when_a_request_is_mistyped_then_says_what_would_be_right(
 
 
 @pytest.mark.parametrize("line", ["JSON.GET k", "ft.search index word", "BF.ADD filter x"])
-def test_prompt_when_a_command_is_of_a_module_then_points_to_what_is_missing(
+def test_prompt_points_to_the_list_of_missing_features_for_a_module_command(
     interact, line: str
 ) -> None:
     output = interact(line)
@@ -454,7 +454,7 @@ CONTROLS_SHOWN = r"\u001b[2J\u0007\r\b\u007f\u009b\u202e\u2066"
         ("Grüße 👩\u200d💻", "Grüße 👩\u200d💻"),
     ],
 )
-def test_prompt_when_a_reply_has_control_characters_then_shows_them_escaped(
+def test_prompt_escapes_control_characters_in_replies(
     interact, monkeypatch, reply: object, shown: str
 ) -> None:
     def execute(*_: object) -> object:
@@ -467,7 +467,7 @@ def test_prompt_when_a_reply_has_control_characters_then_shows_them_escaped(
     assert interact("GET k").startswith(f"{shown}\n  [no node, ")
 
 
-def test_load_when_names_have_control_characters_then_shows_them_escaped(
+def test_loader_escapes_control_characters_in_file_and_key_names(
     cluster, tmp_path: Path, capsys
 ) -> None:
     """The name of the file, and that of a key which is left out."""
@@ -491,7 +491,7 @@ USEFUL = COMMANDS.keys() - NO_USE
 # A dump can't be typed.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(USEFUL - {"RESTORE", "RESTORE-ASKING"}))
-def test_help_when_its_usage_is_typed_then_that_is_the_request(name: str) -> None:
+def test_every_usage_shown_by_help_parses_as_a_valid_request(name: str) -> None:
     """Each command that HELP offers works at the prompt, with all its options."""
     usage = help_text(name).splitlines()[0]
 
@@ -504,7 +504,7 @@ def test_help_when_its_usage_is_typed_then_that_is_the_request(name: str) -> Non
 
 
 @pytest.mark.parametrize("name", ["PURGE", "LEVEL", "NOSUCH", *sorted(NO_USE)])
-def test_help_when_there_is_no_such_command_then_says_so(name: str) -> None:
+def test_help_says_that_an_unknown_or_unusable_command_is_unavailable(name: str) -> None:
     """HELP leaves out commands that only servers send, and those that make no sense here."""
     assert help_text(name).startswith(
         (f"No command {name}.", f"{name} does not work at this prompt: ")
@@ -527,7 +527,7 @@ def test_help_when_there_is_no_such_command_then_says_so(name: str) -> None:
         ("CAS k 7 'c d'", ["CAS", "k", "7", "c d"]),
     ],
 )
-def test_line_when_parsed_then_is_what_a_node_would_read(line: str, args: list[str]) -> None:
+def test_prompt_parses_lines_like_the_text_protocol(line: str, args: list[str]) -> None:
     """The prompt follows the grammar of the plain-text protocol."""
     assert parse_line(line) == [os.fsencode(arg) for arg in args]
 
@@ -555,7 +555,7 @@ def test_line_when_parsed_then_is_what_a_node_would_read(line: str, args: list[s
     ],
 )
 @pytest.mark.parametrize("command", ["SET k", "set 'a key'", "SESSION DO 7 1 1 SET k"])
-def test_set_when_typed_with_quotes_or_options_then_they_are_not_part_of_the_value(
+def test_set_at_the_prompt_keeps_quotes_and_options_out_of_the_value(
     command: str, text: str, args: list[str]
 ) -> None:
     """Options may follow one word, one text in quotes, or one JSON value."""
@@ -578,7 +578,9 @@ def test_set_when_typed_with_quotes_or_options_then_they_are_not_part_of_the_val
         ("'Ada's book' NX", "the quote is not closed"),
     ],
 )
-def test_set_when_its_text_looks_like_a_slip_then_nothing_is_guessed(text: str, why: str) -> None:
+def test_set_at_the_prompt_refuses_an_ambiguous_value_and_suggests_quoting(
+    text: str, why: str
+) -> None:
     """A wrong guess would lose a lock, or cut a sentence short. The error ends with the text in quotes."""
     with pytest.raises(BadRequestError, match=re.escape(why)) as refused:
         parse_line(f"SET k {text}")
@@ -597,7 +599,7 @@ def test_reply_of_names_and_values_is_shown_in_pairs() -> None:
     assert groups.splitlines()[-2:] == ['10) "name": "g"', '    "lag": 0']
 
 
-def test_reply_when_shown_then_types_can_be_told_apart() -> None:
+def test_prompt_formats_replies_so_that_their_types_can_be_told_apart() -> None:
     """Text has quotes, numbers have none, and items of a list have numbers."""
     assert format_reply(b"5") == "5"
     assert format_reply(b'"5"') == '"5"'
@@ -628,7 +630,7 @@ def lines_of(tmp_path: Path, monkeypatch) -> Callable[[str], list[str]]:
 
 
 @pytest.mark.slow
-def test_prompt_when_typed_at_then_remembers_lines_but_no_password(
+def test_prompt_history_keeps_commands_but_no_passwords(
     lines_of: Callable[[str], list[str]], tmp_path: Path
 ) -> None:
     """The next start remembers the lines. Ctrl-C drops an unfinished line, Ctrl-D ends."""
@@ -644,7 +646,7 @@ def test_prompt_when_typed_at_then_remembers_lines_but_no_password(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["missing/history", ".", "~no-such-user/history"])
-def test_prompt_when_no_history_file_can_be_used_then_works_without(
+def test_prompt_works_without_a_usable_history_file(
     lines_of: Callable[[str], list[str]], tmp_path: Path, monkeypatch, caplog, place: str
 ) -> None:
     """No such directory, a directory in its place, and no home at all."""
@@ -656,14 +658,14 @@ def test_prompt_when_no_history_file_can_be_used_then_works_without(
 
 
 @pytest.mark.slow
-def test_prompt_when_all_keys_would_go_then_a_person_has_to_confirm(
+def test_prompt_asks_for_confirmation_before_flushall_and_flushdb(
     lines_of: Callable[[str], list[str]],
 ) -> None:
     """Lines from a pipe are not questioned: nobody is there to answer."""
     assert lines_of("flushall\nnGET k\nFLUSHDB\ny\x04") == ["GET k", "FLUSHDB"]
 
 
-def test_tab_when_pressed_then_offers_every_command_and_help_for_it() -> None:
+def test_tab_completes_every_command_and_help_topic() -> None:
     """Tab offers the commands that HELP offers."""
     offered = completions()
 
@@ -704,7 +706,7 @@ def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
 
 
 @pytest.mark.slow
-def test_load_when_all_is_well_then_stores_every_line(cluster, tmp_path: Path, load) -> None:
+def test_loader_stores_every_line_of_a_valid_file(cluster, tmp_path: Path, load) -> None:
     """The last line of output has the count, and no progress file is left."""
     output = load(*pairs(1203))
 
@@ -714,7 +716,7 @@ def test_load_when_all_is_well_then_stores_every_line(cluster, tmp_path: Path, l
     assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
 
 
-def test_load_when_a_key_field_is_named_then_stores_whole_objects(cluster, load) -> None:
+def test_loader_stores_whole_objects_under_the_chosen_key_field(cluster, load) -> None:
     """Each object is stored under the value of that field."""
     lines = {"id": 7, "name": "Ada"}, "", {"id": "x", "name": "Bob"}
 
@@ -738,7 +740,7 @@ LINE = f'{{ "value" : {DOCUMENT} , "key": "k", "other": [{DOCUMENT}]}}'
         ('{"key": "k", "value": ""}', [], ""),
     ],
 )
-def test_load_when_a_value_is_spelled_oddly_then_it_is_stored_so(
+def test_loader_stores_json_values_verbatim(
     cluster, load, line: str, arguments: list[str], stored: str
 ) -> None:
     """The store gets the file's own spelling: long decimals, 10.00, and blanks."""
@@ -748,9 +750,7 @@ def test_load_when_a_value_is_spelled_oddly_then_it_is_stored_so(
         assert client.execute("GET", "k") == stored.encode()
 
 
-def test_load_when_lines_are_bad_then_stores_the_others_and_reports_them(
-    cluster, load, tmp_path: Path
-) -> None:
+def test_loader_reports_bad_lines_and_stores_the_others(cluster, load, tmp_path: Path) -> None:
     """Five bad lines are shown, and a file lists all. Nobody should fix these five and think that
     was all.
     """
@@ -770,9 +770,7 @@ def test_load_when_lines_are_bad_then_stores_the_others_and_reports_them(
     assert not left_out.exists()
 
 
-def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
-    cluster, load
-) -> None:
+def test_loader_prefers_the_value_field_and_names_each_ignored_field_once(cluster, load) -> None:
     """Each field that means nothing is named once. An expiry and a database count."""
     output = load(
         {"key": "a", "value": "x", "text": "y", "version": 5},
@@ -798,7 +796,7 @@ def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
         ({"key": "\ud800", "value": 1}, "no JSON"),
     ],
 )
-def test_load_when_a_field_is_wrong_then_the_line_is_bad(
+def test_loader_rejects_a_line_with_an_invalid_field(
     cluster, load, fields: dict[str, object], message: str
 ) -> None:
     """The other lines are stored."""
@@ -819,7 +817,7 @@ def test_load_when_a_field_is_wrong_then_the_line_is_bad(
         (b'[\n{"key": "a", "value": 1},\n{"key": ', "JSON array, but at line 3 it is cut off"),
     ],
 )
-def test_load_when_the_file_is_something_else_then_names_the_way_for_it(
+def test_loader_says_how_to_import_a_file_of_another_format(
     cluster, tmp_path: Path, capsys, data: bytes, message: str
 ) -> None:
     file = tmp_path / "monday.kv"
@@ -849,7 +847,7 @@ SAVED = {
 
 
 @pytest.mark.parametrize("form", SAVED)
-def test_load_when_the_file_was_saved_in_another_form_then_stores_the_same(
+def test_loader_stores_the_same_data_however_the_json_file_was_saved(
     cluster, tmp_path: Path, form: str
 ) -> None:
     file = tmp_path / "data"
@@ -862,11 +860,11 @@ def test_load_when_the_file_was_saved_in_another_form_then_stores_the_same(
 
 
 @pytest.mark.parametrize("first", ["{", "[1]", '{"key": "a', "key,value"])
-def test_load_when_the_first_line_is_bad_then_stores_the_others(cluster, load, first: str) -> None:
+def test_loader_stores_the_other_lines_if_the_first_is_bad(cluster, load, first: str) -> None:
     assert "Stored 2 of 3 lines" in load(first, *pairs(2), exit_status=1)
 
 
-def test_load_when_a_dump_has_a_log_beside_it_then_warns_even_if_that_is_older(
+def test_loader_warns_about_an_aof_beside_the_dump_even_if_it_is_older(
     cluster, tmp_path: Path, capsys
 ) -> None:
     dump, log = tmp_path / "dump.rdb", tmp_path / "appendonly.aof"
@@ -879,7 +877,7 @@ def test_load_when_a_dump_has_a_log_beside_it_then_warns_even_if_that_is_older(
     assert f"may lack writes that only the append-only file {log} has" in capsys.readouterr().out
 
 
-def test_load_when_a_dump_has_a_type_that_nobody_knows_then_the_keys_before_it_are_stored(
+def test_loader_stores_the_keys_before_an_unknown_rdb_type(
     cluster: FakeCluster, tmp_path: Path, capsys
 ) -> None:
     """How many came is said, and the same command goes on there: with a newer version, say."""
@@ -895,9 +893,7 @@ def test_load_when_a_dump_has_a_type_that_nobody_knows_then_the_keys_before_it_a
     assert cluster.done["SET"] == 1
 
 
-def test_load_when_a_document_has_nan_then_it_is_stored_as_text_and_that_is_said_once(
-    cluster, load
-) -> None:
+def test_loader_stores_a_document_with_nan_as_text_and_warns_once(cluster, load) -> None:
     """Exports of earlier versions have such lines."""
     output = load(*['{"key": "k", "value": {"a": NaN}}'] * 2)
 
@@ -905,7 +901,7 @@ def test_load_when_a_document_has_nan_then_it_is_stored_as_text_and_that_is_said
     assert output.count("is stored as text") == 1
 
 
-def test_load_when_a_line_is_long_then_it_may_take_longer(load, monkeypatch) -> None:
+def test_loader_allows_a_longer_timeout_for_a_long_line(load, monkeypatch) -> None:
     """A value of tens of MB takes minutes on a slow link."""
     timeouts_s: dict[str, float] = {}
     send = NodeConnection.send
@@ -922,7 +918,7 @@ def test_load_when_a_line_is_long_then_it_may_take_longer(load, monkeypatch) -> 
     assert timeouts_s["short"] <= 30 < 500 < timeouts_s["long"]
 
 
-def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
+def test_loader_stores_a_long_line_in_the_selected_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
     """As with ``--nodes redis://HOST:PORT/3``. Long lines have a client of their own.
@@ -944,7 +940,7 @@ def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
     assert chosen == [3, 0]
 
 
-def test_load_when_a_node_refuses_a_line_then_it_counts_as_bad(cluster: FakeCluster, load) -> None:
+def test_loader_counts_a_line_that_the_node_refuses_as_bad(cluster: FakeCluster, load) -> None:
     """To repeat it would not help, and the other lines are stored."""
     cluster.faults.append(TooLargeError("the request is too large"))
 
@@ -955,7 +951,7 @@ def test_load_when_a_node_refuses_a_line_then_it_counts_as_bad(cluster: FakeClus
 
 
 @pytest.mark.slow
-def test_load_when_stopped_then_the_same_command_goes_on(
+def test_interrupted_load_resumes_when_the_same_command_is_rerun(
     cluster: FakeCluster, tmp_path: Path, load
 ) -> None:
     """Stored lines are not sent again, but they count."""
@@ -974,7 +970,7 @@ def test_load_when_stopped_then_the_same_command_goes_on(
     assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
 
 
-def test_load_when_its_position_can_not_be_saved_then_stores_nothing(
+def test_loader_stores_nothing_if_it_cannot_write_its_progress_file(
     cluster, tmp_path: Path, load
 ) -> None:
     """As in a folder of somebody else. Otherwise the same command could not go on."""
@@ -984,7 +980,7 @@ def test_load_when_its_position_can_not_be_saved_then_stores_nothing(
     assert len(cluster.store) == 0
 
 
-def test_load_when_stopped_in_a_database_that_is_missing_here_then_still_knows_it(
+def test_resumed_load_still_skips_the_keys_of_an_out_of_range_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
     """Its other keys must not get into database 0."""
@@ -1007,9 +1003,7 @@ def test_load_when_stopped_in_a_database_that_is_missing_here_then_still_knows_i
 
 
 @pytest.mark.parametrize("progress", ["{", '{"offset": 1}', "[]"])
-def test_load_when_the_progress_file_is_damaged_then_says_what_to_do(
-    tmp_path: Path, load, progress: str
-) -> None:
+def test_loader_says_to_delete_a_damaged_progress_file(tmp_path: Path, load, progress: str) -> None:
     """The loader does not guess what was stored."""
     (tmp_path / "data.jsonl.progress").write_text(progress)
 
@@ -1017,7 +1011,7 @@ def test_load_when_the_progress_file_is_damaged_then_says_what_to_do(
 
 
 @pytest.mark.parametrize("differs", ["digest", "file", "cluster"])
-def test_load_when_file_or_cluster_are_others_then_does_not_resume(
+def test_loader_starts_over_if_the_file_or_the_cluster_has_changed(
     cluster, tmp_path: Path, load, differs: str
 ) -> None:
     """Lines of the same length as those of yesterday prove nothing. Older programs kept no digest."""
@@ -1033,7 +1027,7 @@ def test_load_when_file_or_cluster_are_others_then_does_not_resume(
     assert len(cluster.store) == 9
 
 
-def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluster, load) -> None:
+def test_loader_keeps_the_last_value_of_a_duplicate_key(cluster: FakeCluster, load) -> None:
     """The requests of a batch may be done in any order, so no batch has a key twice."""
     # The first SET is refused for a moment. In a batch with the others it would be stored last.
     cluster.faults.append(BusyError("the queue is full"))

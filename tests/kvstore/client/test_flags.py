@@ -33,7 +33,9 @@ def parsed(line: str):
         ("GET -h -p", "far:6379", False),
     ],
 )
-def test_flags_name_the_nodes(line: str, nodes: str, names_one: bool, monkeypatch) -> None:
+def test_kv_client_flags_select_the_nodes_to_connect_to(
+    line: str, nodes: str, names_one: bool, monkeypatch
+) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", "far")
     options = parsed(line)
 
@@ -53,11 +55,11 @@ def test_flags_name_the_nodes(line: str, nodes: str, names_one: bool, monkeypatc
         ("--key k --cert c", Login(speaks_tls=True, certificate=Path("c"), key=Path("k"))),
     ],
 )
-def test_flags_give_the_login(line: str, login: Login) -> None:
+def test_kv_client_flags_set_user_password_database_and_tls(line: str, login: Login) -> None:
     assert parsed(line).login == login
 
 
-def test_flags_win_over_the_environment(monkeypatch) -> None:
+def test_kv_client_flags_override_environment_variables(monkeypatch) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", "redis://ann:old@h/1")
 
     assert parsed("").login == Login("ann", "old", database=1)
@@ -65,7 +67,7 @@ def test_flags_win_over_the_environment(monkeypatch) -> None:
     assert parsed("-h other PING").login == Login()
 
 
-def test_password_that_is_not_utf8_is_sent_as_it_is() -> None:
+def test_non_utf8_password_in_a_url_is_sent_unchanged() -> None:
     assert parsed("-u redis://:%FF@h").login.words[-1] == b"\xff"
 
 
@@ -96,7 +98,7 @@ def test_every_abbreviation_of_a_released_flag_keeps_its_meaning(flag: str, rest
 @pytest.mark.parametrize(
     "line", ["-h", "--h", "--help", "--nodes h:1 -h", "-h GET", "-h --help", "--v"]
 )
-def test_help_and_version_exit_with_0(line: str) -> None:
+def test_kv_client_help_and_version_exit_with_0(line: str) -> None:
     with pytest.raises(SystemExit) as exited:
         parsed(line)
 
@@ -133,7 +135,9 @@ def test_help_and_version_exit_with_0(line: str) -> None:
         ("SELECT 3", "name the database with -n"),
     ],
 )
-def test_mistake_exits_with_2_and_shows_no_password(line: str, message: str, capsys) -> None:
+def test_kv_client_usage_error_exits_with_2_and_shows_no_password(
+    line: str, message: str, capsys
+) -> None:
     with pytest.raises(SystemExit) as exited:
         parsed(line)
 

@@ -37,7 +37,7 @@ def parse(fields: str) -> ParsedLine:
         ('"ttl": 60, "db": 2', 0, None),  # these may be the user's own data
     ],
 )
-def test_line_when_expiry_and_database_are_clear_then_they_count(
+def test_jsonl_import_accepts_any_unambiguous_form_of_expiry_and_database(
     content: str, fields: str, expires_ms: int, database: int | None
 ) -> None:
     entry = parse(f"{content}, {fields}")
@@ -69,7 +69,7 @@ def test_line_when_expiry_and_database_are_clear_then_they_count(
         ('"fields_expire_ms": {"v": 4e12}', "belongs to a hash"),
     ],
 )
-def test_line_when_a_field_is_not_clear_then_is_refused_with_the_cause(
+def test_jsonl_import_explains_why_it_rejects_an_invalid_or_ambiguous_field(
     content: str, fields: str, cause: str
 ) -> None:
     with pytest.raises(BadRequestError, match=cause):
@@ -97,7 +97,7 @@ def test_line_when_a_field_is_not_clear_then_is_refused_with_the_cause(
         ),
     ],
 )
-def test_line_when_its_value_is_clear_then_is_read(fields: str, content: object) -> None:
+def test_jsonl_import_accepts_any_unambiguous_form_of_a_value(fields: str, content: object) -> None:
     entry = parse(fields)
 
     assert (entry.content, entry.notes) == (content, frozenset())
@@ -125,7 +125,7 @@ def test_line_when_its_value_is_clear_then_is_read(fields: str, content: object)
         ('"stream": {"entries": [], "entries_added": true}', "true is not a number"),
     ],
 )
-def test_line_when_its_value_is_not_clear_then_is_refused(fields: str, cause: str) -> None:
+def test_jsonl_import_rejects_an_invalid_or_ambiguous_value(fields: str, cause: str) -> None:
     with pytest.raises(BadRequestError, match=cause):
         parse(fields)
 
@@ -149,21 +149,23 @@ def test_line_when_its_value_is_not_clear_then_is_refused(fields: str, cause: st
         ('"expires_ms": 4e15', "after the year 9999"),
     ],
 )
-def test_line_when_a_field_may_surprise_then_has_a_note(fields: str, note: str) -> None:
+def test_jsonl_import_warns_of_ignored_fields_and_implausible_expiries(
+    fields: str, note: str
+) -> None:
     entry = parse(f'"value": "v", {fields}')
 
     [output] = entry.notes
     assert entry.content == b"v" and note in output
 
 
-def test_line_when_it_is_not_utf8_or_has_two_key_fields_then_says_so() -> None:
+def test_jsonl_import_rejects_invalid_utf8_and_a_duplicate_key_field() -> None:
     with pytest.raises(BadRequestError, match="byte 10 is not UTF-8"):
         parse_entry('{"key": "é", "value": 1}'.encode("latin-1"), None, NOW_MS)
     with pytest.raises(BadRequestError, match="id comes twice"):
         parse_entry(b'{"id": 1, "id": 2}', "id", NOW_MS)
 
 
-def test_stream_when_only_a_pending_entry_names_a_consumer_then_the_group_has_it() -> None:
+def test_jsonl_import_creates_a_consumer_that_only_a_pending_entry_names() -> None:
     pending = '{"id": "1-1", "consumer": "c", "delivered_ms": "5", "deliveries": 1.0}'
     group = f'{{"name": "g", "last_id": "1-1", "pending": [{pending}]}}'
 
@@ -176,20 +178,22 @@ def test_stream_when_only_a_pending_entry_names_a_consumer_then_the_group_has_it
 @pytest.mark.parametrize(
     "filled", ['"hash": {"a": "1"}', '"text": "t"', '"text": "", "base64": "dA=="']
 )
-def test_blank_value_beside_a_filled_field_is_refused(blank: str, filled: str) -> None:
+def test_jsonl_import_rejects_a_blank_value_if_another_field_has_content(
+    blank: str, filled: str
+) -> None:
     with pytest.raises(
         BadRequestError, match=rf"value is {blank}, but (hash|text|base64) is filled"
     ):
         parse(f'"value": {blank}, {filled}')
 
 
-def test_real_value_beside_a_filled_field_and_blank_value_beside_blank_ones_are_stored() -> None:
+def test_jsonl_import_accepts_a_value_that_is_zero_or_unambiguously_empty() -> None:
     assert parse('"value": 0, "text": "t"').content == b"0"
     assert parse('"value": "", "text": "", "hash": null').content == b""
 
 
 @pytest.mark.parametrize("key_field", [None, "key"])
-def test_key_that_is_a_float_counts_only_if_it_is_exactly_a_whole_number(
+def test_jsonl_import_accepts_a_float_key_only_if_it_is_an_exact_integer(
     key_field: str | None,
 ) -> None:
     def key_of(number: str) -> bytes:

@@ -34,7 +34,7 @@ def renewing() -> list[threading.Thread]:
 # ---- One holder --------------------------------------------------------------------------------
 
 
-def test_lock_when_others_have_it_then_is_waited_for_in_vain(client: KVStoreClient) -> None:
+def test_acquiring_a_held_lock_times_out(client: KVStoreClient) -> None:
     with client.lock("report") as lock:
         assert lock.is_held()
         with (
@@ -48,7 +48,7 @@ def test_lock_when_others_have_it_then_is_waited_for_in_vain(client: KVStoreClie
     assert not renewing()
 
 
-def test_lock_when_waited_for_then_is_polled_soon_and_then_less_often(
+def test_lock_waiter_polls_with_increasing_backoff(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses_s: list[float] = []
@@ -67,7 +67,7 @@ def test_lock_when_waited_for_then_is_polled_soon_and_then_less_often(
 
 
 @pytest.mark.slow
-def test_lock_when_threads_share_a_client_then_one_at_a_time_has_it(client: KVStoreClient) -> None:
+def test_lock_gives_mutual_exclusion_to_threads_that_share_a_client(client: KVStoreClient) -> None:
     """Each of them reads, and writes what it has read plus one. The numbers only grow."""
     client.set("count", 0)
     fences: list[int] = []
@@ -87,7 +87,7 @@ def test_lock_when_threads_share_a_client_then_one_at_a_time_has_it(client: KVSt
     assert fences == sorted(set(fences))
 
 
-def test_lock_when_the_block_fails_then_is_free_and_the_failure_comes_through(
+def test_exception_in_a_lock_block_propagates_after_the_lock_is_released(
     client: KVStoreClient,
 ) -> None:
     with pytest.raises(ZeroDivisionError), client.lock("report"):
@@ -101,7 +101,7 @@ def test_lock_when_the_block_fails_then_is_free_and_the_failure_comes_through(
 
 
 @pytest.mark.usefixtures("quick_renewals")
-def test_lock_while_it_is_held_then_is_renewed_and_keeps_its_number(client: KVStoreClient) -> None:
+def test_lock_renewal_keeps_the_fencing_token(client: KVStoreClient) -> None:
     """A renewal gives the key another version. The next holder's number is higher than that too."""
     with client.lock("report") as lock:
         fence = lock.fence
@@ -121,7 +121,7 @@ def test_lock_while_it_is_held_then_is_renewed_and_keeps_its_number(client: KVSt
 
 
 @pytest.mark.usefixtures("quick_renewals")
-def test_lock_when_somebody_else_has_it_then_the_holder_is_notified(client: KVStoreClient) -> None:
+def test_lock_holder_notices_that_another_holder_has_taken_over(client: KVStoreClient) -> None:
     """The end of its block does not release the other's lock."""
     with ExitStack() as others:
         with pytest.raises(LockLostError, match="'report'"), client.lock("report") as lock:
@@ -132,7 +132,7 @@ def test_lock_when_somebody_else_has_it_then_the_holder_is_notified(client: KVSt
         assert other.is_held()
 
 
-def test_lock_when_deleted_after_the_last_renewal_then_release_detects_it(
+def test_lock_release_detects_a_deletion_since_the_last_renewal(
     client: KVStoreClient,
 ) -> None:
     with pytest.raises(LockLostError), client.lock("report") as lock:
@@ -142,7 +142,7 @@ def test_lock_when_deleted_after_the_last_renewal_then_release_detects_it(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_renewals")
-def test_lock_when_a_renewal_fails_then_the_next_one_keeps_it(
+def test_lock_survives_failed_renewals_and_a_failover(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Answers get lost, and the primary changes."""
@@ -156,7 +156,7 @@ def test_lock_when_a_renewal_fails_then_the_next_one_keeps_it(
         assert lock.is_held()
 
 
-def test_lock_when_its_time_is_over_without_a_renewal_then_stays_lost(
+def test_lock_is_lost_permanently_once_its_ttl_passes_without_renewal(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The holder was paused. It knows this without a node, even if the key still exists."""
@@ -175,7 +175,7 @@ def test_lock_when_its_time_is_over_without_a_renewal_then_stays_lost(
 
 
 @pytest.mark.usefixtures("pauses")
-def test_lock_when_no_node_answers_at_the_end_then_the_work_counts(cluster: FakeCluster) -> None:
+def test_lock_release_does_not_raise_if_there_is_no_primary(cluster: FakeCluster) -> None:
     """The lock was held while the work was done. It expires later."""
     with KVStoreClient(cluster.addresses) as client, client.lock("report"):
         cluster.primary = None
@@ -187,7 +187,7 @@ def test_lock_when_no_node_answers_at_the_end_then_the_work_counts(cluster: Fake
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # the test is about it
-def test_lock_when_the_holder_forks_then_stays_with_the_parent(client: KVStoreClient) -> None:
+def test_forked_child_does_not_release_its_parents_lock(client: KVStoreClient) -> None:
     """A child that leaves the block, as by ``sys.exit``, does not release the lock of its parent."""
     parent = os.getpid()
     status = 1
@@ -212,7 +212,7 @@ def test_lock_when_the_holder_forks_then_stays_with_the_parent(client: KVStoreCl
 # ---- The manual --------------------------------------------------------------------------------
 
 
-def test_example_of_fencing_when_an_earlier_holder_writes_late_then_is_refused(
+def test_fencing_example_in_the_manual_rejects_a_write_with_an_old_token(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = (ROOT / "docs" / "LOCKS.md").read_text()

@@ -15,7 +15,7 @@ from raft.transport.sockets import listen
 from tests.support.in_process.fake_cluster import closed_address
 
 
-def test_url_when_it_has_everything_then_the_login_has_it_too() -> None:
+def test_endpoint_url_sets_user_password_database_and_tls() -> None:
     found, login = parse_endpoints(["rediss://ann:a%2Fb@[::1]:7000/3", "10.0.0.1:1"], Login())
 
     assert found == [("::1", 7000), ("10.0.0.1", 1)]
@@ -23,7 +23,7 @@ def test_url_when_it_has_everything_then_the_login_has_it_too() -> None:
     assert "a/b" not in repr(login)
 
 
-def test_url_when_it_has_only_a_user_then_the_password_comes_from_elsewhere() -> None:
+def test_user_from_a_url_is_combined_with_a_separately_given_password() -> None:
     """As from REDISCLI_AUTH: other users of the machine can read a command line."""
     _, login = parse_endpoints(["redis://ann@host"], Login(password="s3cret"))
 
@@ -44,7 +44,7 @@ def test_url_when_it_has_only_a_user_then_the_password_comes_from_elsewhere() ->
         "redis://s3cret:12?3@host",
     ],
 )
-def test_url_when_wrong_then_the_error_does_not_show_its_password(url: str) -> None:
+def test_error_for_an_invalid_url_does_not_show_the_password(url: str) -> None:
     """Errors end up in logs."""
     with pytest.raises(ValueError, match="expected") as caught:
         parse_endpoints([url], Login())
@@ -54,9 +54,7 @@ def test_url_when_wrong_then_the_error_does_not_show_its_password(url: str) -> N
 @pytest.mark.parametrize(
     ("path", "message"), [("", "^127.0.0.1:[0-9]+ does not answer"), ("/name", "expected")]
 )
-def test_import_when_it_fails_then_the_error_does_not_show_the_password(
-    path: str, message: str
-) -> None:
+def test_error_of_a_failed_import_does_not_show_the_password(path: str, message: str) -> None:
     with closed_address() as address, pytest.raises(ManagerError, match=message) as caught:
         import_data(f"redis://:s3cret@{address}{path}", [], Login(), lambda _: None)
     assert "s3cret" not in str(caught.value)
@@ -84,12 +82,12 @@ def test_endpoint_without_a_port_gets_the_default_one(text: str, addresses: str)
         ("redis://ann:12,::1:6380,x@host", "a comma in a password as %2C"),
     ],
 )
-def test_endpoint_that_may_mean_something_else_is_refused(text: str, message: str) -> None:
+def test_ambiguous_endpoint_is_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=re.escape(message)):
         parse_endpoints(text, Login())
 
 
-def test_connection_to_a_node_sends_small_messages_without_delay() -> None:
+def test_client_connection_sets_tcp_nodelay() -> None:
     """Else a request that is sent in several parts takes 40 ms."""
     with listen("127.0.0.1", 0) as there, Login().connect(there.getsockname(), 5) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

@@ -13,7 +13,7 @@ from kvstore.errors import AccessError
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_password_file_when_it_is_not_utf8_then_is_refused(tmp_path: Path, encoding: str) -> None:
+def test_password_file_that_is_not_utf8_is_rejected(tmp_path: Path, encoding: str) -> None:
     """Without a byte order mark it is valid UTF-8, but no password that anybody could type."""
     path = tmp_path / "password"
     path.write_text("open-sesame\n", encoding=encoding)
@@ -22,7 +22,7 @@ def test_password_file_when_it_is_not_utf8_then_is_refused(tmp_path: Path, encod
         _ = Login(password_file=path).words
 
 
-def test_key_when_it_has_a_passphrase_then_nobody_is_prompted(tmp_path: Path) -> None:
+def test_tls_key_with_a_passphrase_is_rejected_without_a_prompt(tmp_path: Path) -> None:
     issued = trustme.CA().issue_cert("client")
     certificate, key = tmp_path / "client.pem", tmp_path / "client-key.pem"
     certificate.write_bytes(issued.cert_chain_pems[0].bytes())

@@ -24,7 +24,7 @@ COMMANDS = (ROOT / "docs" / "COMMANDS.md").read_text()
 
 
 @pytest.mark.slow
-def test_examples_show_what_happens(
+def test_examples_in_the_python_client_manual_pass_as_doctests(
     node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -38,7 +38,7 @@ def test_examples_show_what_happens(
     assert doctest.DocTestRunner().run(examples).failed == 0
 
 
-def test_every_public_name_of_the_client_is_explained_by_help() -> None:
+def test_every_public_name_of_the_python_client_is_in_a_docstring() -> None:
     """A class has its own docstring. Other names appear in those of the client or its login."""
     named = {name: each for name, each in vars(errors).items() if inspect.isclass(each)}
     named |= {name: getattr(each, name) for each in (client, lock, login) for name in each.__all__}
@@ -49,7 +49,7 @@ def test_every_public_name_of_the_client_is_explained_by_help() -> None:
     assert {name for name in names if f"``{name}``" not in shown} == set()
 
 
-def test_every_method_is_on_the_page_and_has_a_docstring() -> None:
+def test_every_client_method_is_in_the_manual_and_has_a_docstring() -> None:
     public = {name: each for name, each in vars(KVStoreClient).items() if not name.startswith("_")}
 
     assert [
@@ -67,7 +67,7 @@ def test_every_error_code_is_documented() -> None:
     assert codes - {*re.findall(r"`(\w+)", section)} == set()
 
 
-def test_every_field_of_status_is_there(node: PromptNode, server: TCPServer) -> None:
+def test_every_field_of_the_status_reply_is_documented(node: PromptNode, server: TCPServer) -> None:
     """Those of the members too."""
     member = Member("m", "node2", "h", 1, 2, voter=True)
     seen = MemberStatus(member, False, None, None, "up", None, None, None)

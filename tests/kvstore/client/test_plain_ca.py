@@ -39,14 +39,14 @@ def authority(tmp_path, monkeypatch):
         pytest.param(context_of_redis, id="kvstore.redis"),
     ],
 )
-def test_client_verifies_the_node_but_not_strictly(authority, build):
+def test_tls_clients_verify_certificates_without_x509_strict_mode(authority, build):
     context = build(authority)
 
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
 
 
-def test_application_may_ask_for_strict_checks(authority):
+def test_application_can_enable_x509_strict_mode(authority):
     context = context_of_redis(authority, ssl_include_verify_flags=[ssl.VERIFY_X509_STRICT])
 
     assert context.verify_flags & ssl.VERIFY_X509_STRICT

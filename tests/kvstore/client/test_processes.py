@@ -48,7 +48,7 @@ def forked(work: Callable[[], object]) -> Callable[[], None]:
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # the test is about it
-def test_fork_when_the_child_closes_its_client_then_the_parent_keeps_connection_and_session(
+def test_closing_a_client_in_a_forked_child_leaves_the_parent_connected(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The child closes only its copies. It sends nothing, and does not shut the socket down."""
@@ -63,7 +63,7 @@ def test_fork_when_the_child_closes_its_client_then_the_parent_keeps_connection_
 
 
 @pytest.mark.slow
-def test_fork_when_other_threads_are_inside_of_calls_then_the_children_can_call_too(
+def test_client_works_in_a_child_forked_while_other_threads_were_using_it(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """A lock that is copied while another thread holds it is never released."""
@@ -161,7 +161,7 @@ strides = pytest.mark.parametrize(
 @may_forget_a_socket
 @strides
 @pytest.mark.parametrize("is_new", [False, True], ids=["connected", "new"])
-def test_interrupt_at_any_bytecode_of_a_write_then_comes_through_and_nothing_leaks(
+def test_interrupt_at_any_point_of_a_client_write_leaks_nothing(
     cluster: FakeCluster, stride: int, is_new: bool
 ) -> None:
     """No serial and no connection leaks, and the next request does not get a wrong answer."""
@@ -189,9 +189,7 @@ def test_interrupt_at_any_bytecode_of_a_write_then_comes_through_and_nothing_lea
 
 @may_forget_a_socket
 @strides
-def test_interrupt_at_any_bytecode_of_close_then_it_may_be_called_again(
-    cluster: FakeCluster, stride: int
-) -> None:
+def test_interrupted_client_close_can_be_called_again(cluster: FakeCluster, stride: int) -> None:
     """After that call nothing is open."""
     for step in count(1, stride):
         client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
@@ -208,7 +206,7 @@ def test_interrupt_at_any_bytecode_of_close_then_it_may_be_called_again(
 
 
 @pytest.mark.slow
-def test_signal_handler_when_it_uses_the_client_that_it_interrupts_then_both_are_answered(
+def test_signal_handler_can_use_the_client_whose_call_it_interrupted(
     cluster: FakeCluster,
 ) -> None:
     """With a lock, the handler would wait for ever for the call that it interrupts."""
@@ -233,7 +231,7 @@ def test_signal_handler_when_it_uses_the_client_that_it_interrupts_then_both_are
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_serials_when_threads_take_them_at_once_then_none_is_reported_as_answered() -> None:
+def test_session_never_acknowledges_a_sequence_number_that_a_thread_still_uses() -> None:
     """The cluster refuses a serial whose answer was reported as received."""
     session = SessionHandle(1)
     reported: list[int] = []
@@ -277,7 +275,7 @@ ERRORS: list[KVError] = [
 @pytest.mark.parametrize(
     "again", [copy.copy, lambda e: ForkingPickler.loads(ForkingPickler.dumps(e))]
 )
-def test_error_when_copied_or_sent_to_another_process_then_is_the_same(
+def test_client_errors_survive_copying_and_pickling(
     error: KVError, again: Callable[[KVError], KVError]
 ) -> None:
     """It keeps its class, its text and its attributes."""
@@ -293,7 +291,7 @@ def test_error_when_copied_or_sent_to_another_process_then_is_the_same(
 
 
 @pytest.mark.slow
-def test_client_when_nobody_closes_it_then_python_has_nothing_to_warn_of(
+def test_unclosed_client_causes_no_resource_warning(
     cluster: FakeCluster,
 ) -> None:
     """``python -X dev`` would name each socket that is forgotten."""

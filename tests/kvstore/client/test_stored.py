@@ -21,7 +21,7 @@ def client(node: PromptNode, server: TCPServer) -> Iterator[KVStoreClient]:
         yield connected
 
 
-def test_hash_is_as_a_dict(client: KVStoreClient) -> None:
+def test_client_hash_wrapper_behaves_like_a_python_dict(client: KVStoreClient) -> None:
     fields, expected = client.hash_at("user"), dict[str, object]()
     for each in (fields, expected):
         each["name"] = "Ann"
@@ -47,7 +47,7 @@ def test_hash_is_as_a_dict(client: KVStoreClient) -> None:
     assert not client.exists("user")
 
 
-def test_list_is_as_a_list(client: KVStoreClient) -> None:
+def test_client_list_wrapper_behaves_like_a_python_list(client: KVStoreClient) -> None:
     values = client.list_at("jobs")
     values.extend([{"id": number} for number in range(10)])
     values.append("last")
@@ -75,7 +75,7 @@ def test_list_is_as_a_list(client: KVStoreClient) -> None:
             operation()
 
 
-def test_set_is_as_a_set(client: KVStoreClient) -> None:
+def test_client_set_wrapper_behaves_like_a_python_set(client: KVStoreClient) -> None:
     members = client.set_at("tags")
     members.update(["a", "b", 3])
     members |= {"c"}

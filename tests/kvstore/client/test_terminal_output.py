@@ -21,7 +21,7 @@ class ClosedTerminal(io.StringIO):
         return True
 
 
-def test_screen_when_the_terminal_is_closed_then_printing_does_not_fail() -> None:
+def test_progress_output_to_a_closed_terminal_does_not_raise() -> None:
     from rich.progress import Progress
 
     safe_printer(ClosedTerminal().write)("text")

@@ -50,7 +50,7 @@ def collect(kv: KVStoreClient, changes: Changes, heard: list[Change], restart_ev
         changes = kv.watch("n:*", since=changes.revision)
 
 
-def test_watchers_when_nodes_are_killed_again_and_again_then_each_change_comes_once_in_order(
+def test_client_watch_delivers_each_change_once_in_order_despite_node_kills(
     trio: Cluster,
 ) -> None:
     random = Random(seed := 17)
@@ -85,7 +85,7 @@ def test_watchers_when_nodes_are_killed_again_and_again_then_each_change_comes_o
         assert versions == sorted(versions), (seed, restart_every)
 
 
-def test_watcher_when_one_node_lacks_the_history_then_another_sends_what_it_missed(
+def test_client_watch_resumes_at_a_node_that_still_has_the_change_history(
     trio: Cluster,
 ) -> None:
     """A node that was started just now knows nothing of before its last save."""
@@ -110,7 +110,7 @@ def test_watcher_when_one_node_lacks_the_history_then_another_sends_what_it_miss
             kv.watch("f", since=1)
 
 
-def test_watcher_when_it_begins_with_everything_then_nothing_is_missing_between(
+def test_client_watch_from_revision_0_yields_all_keys_and_every_later_change(
     trio: Cluster,
 ) -> None:
     """Each key comes as it was first, and from then on each change."""
@@ -128,18 +128,18 @@ def test_watcher_when_it_begins_with_everything_then_nothing_is_missing_between(
         assert values == [*range(values[0], values[0] + 101)]
 
 
-def test_watch_when_the_revision_is_text_then_says_what_it_has_to_be() -> None:
+def test_client_watch_rejects_a_revision_given_as_a_string() -> None:
     """As it comes from a file."""
     with KVStoreClient("127.0.0.1:1") as kv, pytest.raises(TypeError, match=r"not '1766'"):
         kv.watch("*", since=cast("int", "1766"))
 
 
-def test_watch_when_a_revision_is_among_the_patterns_then_says_where_it_belongs() -> None:
+def test_client_watch_rejects_a_revision_given_as_a_key_pattern() -> None:
     with KVStoreClient("127.0.0.1:1") as kv, pytest.raises(TypeError, match="not 1766"):
         kv.watch("*", cast("str", 1766))
 
 
-def test_iteration_when_another_thread_closes_it_then_it_ends(trio: Cluster) -> None:
+def test_closing_a_change_feed_from_another_thread_ends_its_iteration(trio: Cluster) -> None:
     with trio.client() as kv:
         changes = kv.watch("nothing")
         waiting = threading.Thread(target=lambda: [*changes])
@@ -174,7 +174,7 @@ def events(answer: HTTPResponse, count: int) -> tuple[list[dict[str, object]], s
     return found, last_id
 
 
-def test_browser_when_its_node_restarts_then_it_goes_on_with_the_last_id(trio: Cluster) -> None:
+def test_server_sent_events_resume_from_last_event_id_after_a_node_restart(trio: Cluster) -> None:
     node = trio.secondaries()[0]
     with trio.client() as kv:
         kv.delete("e:1", "e:2")
@@ -200,7 +200,7 @@ def test_browser_when_its_node_restarts_then_it_goes_on_with_the_last_id(trio: C
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")
-def test_event_source_when_its_node_is_killed_then_it_misses_nothing(trio: Cluster) -> None:
+def test_browser_event_source_misses_no_change_when_its_node_is_killed(trio: Cluster) -> None:
     node = trio.secondaries()[0]
     with trio.client() as kv, Browser() as browser:
         browser.open(f"http://127.0.0.1:{trio.node(node).http_port}/")
@@ -218,7 +218,7 @@ def test_event_source_when_its_node_is_killed_then_it_misses_nothing(trio: Clust
         assert browser.run("heard.join()") == "b:1,b:2,b:3"
 
 
-def test_stream_when_it_can_not_begin_then_the_status_says_why(trio: Cluster) -> None:
+def test_http_change_feed_answers_an_invalid_query_with_400_or_410(trio: Cluster) -> None:
     statuses = {"": 400, "?keys=a&since=x": 400, "?keys=a&database=99": 400, "?keys=a&since=5": 410}
     statuses |= dict.fromkeys(("?keys=", "?keys=a&since=", "?keys=a&since=0&since=1"), 400)
     statuses |= {"?keys=a&sinse=0": 400}

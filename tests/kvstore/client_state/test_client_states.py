@@ -17,7 +17,7 @@ def client(server):
         yield Client(server.service, unused, "a test")
 
 
-def test_state_never_goes_back(client):
+def test_closing_client_does_not_return_to_the_draining_state(client):
     client.drain()
     assert client.state is DRAINING
 
@@ -27,7 +27,7 @@ def test_state_never_goes_back(client):
     assert client.state is CLOSING
 
 
-def test_unblock_counts_only_during_a_wait_and_only_once(client):
+def test_client_can_be_unblocked_only_once_and_only_while_blocked(client):
     assert not client.transition("time_out_wait")
     client.transition("wait")
     assert client.is_blocked
@@ -41,14 +41,14 @@ def test_unblock_counts_only_during_a_wait_and_only_once(client):
     assert not client.is_blocked
 
 
-def test_barrier_on_a_thread_waits_until_it_is_passed_fails_or_times_out(client):
+def test_barrier_blocks_a_client_thread_until_success_failure_or_timeout(client):
     client.pass_barrier(Barrier(lambda on_passed: on_passed(None)))
     client.pass_barrier(Barrier(lambda _: None, timeout_s=0))
     with pytest.raises(NoLeaderError):
         client.pass_barrier(Barrier(lambda on_passed: on_passed(NoLeaderError())))
 
 
-def test_barrier_on_the_loop_is_needed_until_that_very_one_is_passed(client):
+def test_unpassed_barrier_raises_instead_of_blocking_the_event_loop(client):
     login, watch = Barrier(pytest.fail, 0.1), Barrier(pytest.fail)
     client.transition("run_on_loop")
     client.passed_barrier = login

@@ -11,7 +11,7 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 ELEMENT_BYTES = 200_000
 
 
-def test_popped_element_of_a_plain_client_is_not_kept(
+def test_element_popped_without_a_session_does_not_stay_in_memory(
     clock: SteppedClock, node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -24,7 +24,7 @@ def test_popped_element_of_a_plain_client_is_not_kept(
         assert server.service.memory.used_bytes < ELEMENT_BYTES
 
 
-def test_popped_element_of_a_batch_session_counts_until_its_client_leaves(
+def test_unacknowledged_pop_counts_as_used_memory_until_its_client_disconnects(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)

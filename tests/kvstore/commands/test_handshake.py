@@ -21,5 +21,7 @@ from kvstore.commands.handshake import Treatment, handshake_treatment
         ([b"GET", b"AUTH"], Treatment.NONE),
     ],
 )
-def test_treatment_depends_on_command_and_subcommand(argv: list[bytes], treatment: Treatment):
+def test_handshake_requests_are_recognized_by_command_and_subcommand(
+    argv: list[bytes], treatment: Treatment
+):
     assert handshake_treatment(argv) == treatment

@@ -48,7 +48,7 @@ def counts(prefixes: UsageTable) -> dict[str, float]:
         (":" * 1000, ":" * PREFIX_CHARS_MAX),
     ],
 )
-def test_prefix_ends_before_the_first_id(name: str, prefix: str) -> None:
+def test_key_prefix_in_the_memory_report_ends_before_the_first_id(name: str, prefix: str) -> None:
     assert prefix_of(name) == prefix
 
 
@@ -66,7 +66,9 @@ def test_prefix_ends_before_the_first_id(name: str, prefix: str) -> None:
         ("{word}:{word}", ""),
     ],
 )
-def test_ids_of_any_form_are_rolled_up_into_one_row(form: str, prefix: str) -> None:
+def test_memory_report_groups_keys_that_differ_only_by_id_into_one_row(
+    form: str, prefix: str
+) -> None:
     rng = Random(1)
     names = (
         form.format(
@@ -80,13 +82,13 @@ def test_ids_of_any_form_are_rolled_up_into_one_row(form: str, prefix: str) -> N
     assert counts(tally(names)) == {prefix: 2000}
 
 
-def test_few_keys_keep_their_longest_common_prefix() -> None:
+def test_memory_report_groups_a_few_keys_by_their_longest_common_prefix() -> None:
     names = ["bull:mail:1", "bull:mail:2", "user:1:name", "user:2:name", "counter"]
 
     assert counts(tally(names)) == {"bull:mail:": 2, "user:": 2, "": 1}
 
 
-def test_nested_prefix_has_its_own_row_if_it_has_much_memory() -> None:
+def test_memory_report_gives_a_large_nested_prefix_its_own_row() -> None:
     prefixes = tally([*(f"app:cache:{n}" for n in range(1000)), "app:a:1", "app:b:1", "app:c"])
     prefixes.add("app:queue:", Usage(1, 100_000))
 
@@ -95,7 +97,7 @@ def test_nested_prefix_has_its_own_row_if_it_has_much_memory() -> None:
     assert found == {"app:cache:": 1000, "app:queue:": 1, "app:": 3}
 
 
-def test_too_many_prefixes_leave_the_largest_and_their_parent() -> None:
+def test_memory_report_merges_all_but_the_largest_prefixes_into_their_parent() -> None:
     names = (
         f"shop:{letter}:{n}" for at, letter in enumerate(ascii_letters) for n in range(50 + at)
     )
@@ -106,7 +108,7 @@ def test_too_many_prefixes_leave_the_largest_and_their_parent() -> None:
     assert sum(found.values()) == sum(range(50, 50 + len(ascii_letters)))
 
 
-def test_compaction_bounds_the_prefixes_and_keeps_the_totals() -> None:
+def test_compacting_the_key_prefix_table_preserves_the_key_total() -> None:
     rare = (f"{a}:{b}:x" for a in ascii_letters for b in ascii_letters)
     prefixes = tally([*rare, *(f"job:{n}" for n in range(500))])
 

@@ -119,9 +119,7 @@ def _touched(
     ("seed", "count"),
     [(0, 50), (1, 50), *(pytest.param(seed, 400, marks=pytest.mark.proof) for seed in range(20))],
 )
-def test_request_when_it_is_done_then_it_touches_just_the_keys_that_it_names(
-    seed: int, count: int
-) -> None:
+def test_every_command_accesses_only_the_keys_in_its_key_spec(seed: int, count: int) -> None:
     store, notes = _recording_store()
     for spec, argv in islice(_requests(seed), count):
         names = registry.keys_of(spec, argv)
@@ -139,7 +137,7 @@ def test_request_when_it_is_done_then_it_touches_just_the_keys_that_it_names(
 
 @pytest.mark.cluster
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-def test_command_getkeys_when_redis_knows_the_command_then_the_answer_is_the_same(
+def test_command_getkeys_matches_redis(
     tmp_path: Path,
 ) -> None:
     requests = [

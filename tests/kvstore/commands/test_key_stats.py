@@ -90,7 +90,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize(("request_text", "hits", "misses"), rows(READS))
-def test_read_when_done_then_each_key_that_it_names_counts(
+def test_reads_count_keyspace_hits_and_misses_as_in_redis(
     store: KeyValueStore, request_text: str, hits: int, misses: int
 ) -> None:
     read_made(store, request_text.encode().split(), NOW)
@@ -98,21 +98,21 @@ def test_read_when_done_then_each_key_that_it_names_counts(
 
 
 @pytest.mark.parametrize(("request_text", "hits", "misses"), rows(WRITES))
-def test_write_when_it_answers_what_the_key_held_then_that_counts(
+def test_write_counts_a_keyspace_hit_or_miss_only_if_it_returns_the_old_value(
     store: KeyValueStore, request_text: str, hits: int, misses: int
 ) -> None:
     write(store, *request_text.encode().split())
     assert (store.context.local.hits, store.context.local.misses) == (hits, misses)
 
 
-def test_read_when_it_is_done_later_then_it_counts_once(store: KeyValueStore) -> None:
+def test_deferred_read_counts_one_keyspace_hit(store: KeyValueStore) -> None:
     """So it is with all that takes long, and others are served meanwhile."""
     read_made(store, [b"HMGET", b"h", *[b"f"] * READ_ARGS_MAX], NOW)
     assert (store.context.local.hits, store.context.local.misses) == (1, 0)
 
 
 @pytest.mark.parametrize("name", [b"GET", b"STRLEN", b"EXISTS"])
-def test_read_when_its_key_has_just_expired_then_it_counts_when_done_again(
+def test_read_retried_after_its_key_expired_counts_one_keyspace_miss(
     store: KeyValueStore, name: bytes
 ) -> None:
     with pytest.raises(ExpiredKeysError):

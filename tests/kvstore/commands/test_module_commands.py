@@ -36,7 +36,7 @@ def error_of(*argv: bytes) -> str:
         "TS.ADD",
     ],
 )
-def test_module_command_when_sent_then_the_hint_follows_the_text_of_redis(name: str) -> None:
+def test_redis_module_command_gets_the_unknown_command_error_with_a_hint(name: str) -> None:
     text = error_of(name.encode(), b"k")
 
     assert text.startswith(f"unknown command '{name}', with args beginning with: 'k' ")
@@ -44,11 +44,11 @@ def test_module_command_when_sent_then_the_hint_follows_the_text_of_redis(name: 
 
 
 @pytest.mark.parametrize("name", ["JSON", "TSX.ADD", ".", "GETT"])
-def test_unknown_command_when_no_module_has_it_then_there_is_no_hint(name: str) -> None:
+def test_unknown_command_outside_redis_modules_gets_no_hint(name: str) -> None:
     assert error_of(name.encode()) == f"unknown command '{name}', with args beginning with: "
 
 
-def test_module_command_when_sent_alone_in_multi_or_as_text_then_it_has_the_hint(
+def test_redis_module_command_gets_a_hint_in_resp_multi_and_plain_text(
     server: TCPServer,
 ) -> None:
     with client_of(server) as client:

@@ -81,7 +81,7 @@ def test_command_is_looked_up_and_parsed_once(
     assert [call.args[1][0] for call in lookups.call_args_list].count(b"MSETEX") == count
 
 
-def test_forwarded_write_is_not_parsed_again_and_has_the_time_of_the_primary(parses: Mock) -> None:
+def test_secondary_applies_its_forwarded_write_without_parsing_it_again(parses: Mock) -> None:
     secondary, other = new_store(), new_store()
     writes = [(NO_ENVELOPE, parse_command(WRITE.encode().split()))]
     forwarded = encode_batch(0, writes, PROGRAM.level)
@@ -96,7 +96,7 @@ def test_forwarded_write_is_not_parsed_again_and_has_the_time_of_the_primary(par
 
 @pytest.mark.parametrize("line", ["INCR n", "IN 2 INCR n", "session do 7 1 1 INCR n"])
 @pytest.mark.parametrize("envelope", [NO_ENVELOPE, Envelope(3), Envelope(0, (5, 1, 1))])
-def test_transaction_has_the_same_commands_where_it_was_encoded(
+def test_transaction_decodes_the_same_at_the_proposer_and_at_other_nodes(
     envelope: Envelope, line: str
 ) -> None:
     argv = encode_exec([(envelope, line.encode().split())], {(0, b"k"): 4})
@@ -105,7 +105,7 @@ def test_transaction_has_the_same_commands_where_it_was_encoded(
 
 
 @pytest.mark.parametrize("count", [200, pytest.param(5000, marks=pytest.mark.proof)])
-def test_command_when_executed_again_later_then_as_if_it_were_parsed_again(count: int) -> None:
+def test_reusing_a_parsed_command_gives_the_same_result_as_parsing_it_again(count: int) -> None:
     proposer, other = new_store(), new_store()
     generator, commands = HistoryGenerator(1, for_redis=False), []
     while len(commands) < count:
@@ -126,7 +126,7 @@ def test_command_when_executed_again_later_then_as_if_it_were_parsed_again(count
     assert [repr(command.options) for command in commands] == options
 
 
-def test_option_of_a_later_level_is_refused_anywhere_in_a_pipeline(
+def test_option_that_older_members_lack_is_refused_inside_a_pipeline(
     server: TCPServer, node: PromptNode
 ) -> None:
     """An older member would halt at its entry."""
@@ -140,7 +140,7 @@ def test_option_of_a_later_level_is_refused_anywhere_in_a_pipeline(
 
 
 @pytest.mark.parametrize("line", [b'INCR "n', b"INCRBY n x", b"INCR", b"NOSUCH n"])
-def test_invalid_request_between_simple_ones_is_rejected_in_its_turn(
+def test_invalid_request_in_a_pipeline_gets_its_error_in_order(
     server: TCPServer, node: PromptNode, line: bytes
 ) -> None:
     agree_on(node.store, PROGRAM.level)

@@ -47,7 +47,7 @@ def refusal(line: str) -> str:
 # ---- The table ---------------------------------------------------------------------------------
 
 
-def test_table_when_read_then_each_spec_agrees_with_its_usage() -> None:
+def test_arity_and_keys_of_each_command_match_its_usage_string() -> None:
     """A spec's arity and keys are those that its usage shows."""
     for name, command in COMMANDS.items():
         required = least(command.usage).split()
@@ -63,7 +63,7 @@ def test_table_when_read_then_each_spec_agrees_with_its_usage() -> None:
         assert command.summary.endswith("."), command.usage
 
 
-def test_table_when_read_then_what_touches_keys_is_either_read_or_write() -> None:
+def test_every_keyspace_command_is_flagged_either_read_or_write() -> None:
     """The server routes by these flags: a key command without one would bypass the log."""
     for command in COMMANDS.values():
         assert all(f"``{flag}``" in (CommandSpec.__doc__ or "") for flag in command.flags)
@@ -74,13 +74,13 @@ def test_table_when_read_then_what_touches_keys_is_either_read_or_write() -> Non
             assert command.name in COMMAND_FUNCTIONS, command.name
 
 
-def test_table_when_read_then_no_spec_has_a_higher_level_than_this_version() -> None:
+def test_no_command_requires_a_higher_cluster_level_than_this_version_has() -> None:
     """Such a command would be proposed before all members know it."""
     for command in COMMANDS.values():
         assert command.level <= PROGRAM.level, command.name
 
 
-def test_help_when_typed_as_a_line_then_that_is_the_request() -> None:
+def test_command_syntax_shown_by_help_parses_correctly_as_plain_text() -> None:
     """Requests as HELP teaches them for lines arrive as they are meant: ``v NX`` is a value there."""
     rows = help_entries("lines")
 
@@ -108,7 +108,7 @@ def test_help_when_typed_as_a_line_then_that_is_the_request() -> None:
         ([b"\xff"], r"unknown command '\xff', with args beginning with: "),
     ],
 )
-def test_lookup_when_refused_then_error_text_is_that_of_redis(argv: list[bytes], text: str) -> None:
+def test_unknown_command_and_arity_errors_match_redis(argv: list[bytes], text: str) -> None:
     """Clients show these texts, and some look into them."""
     with pytest.raises(BadRequestError) as caught:
         lookup(argv)
@@ -116,7 +116,7 @@ def test_lookup_when_refused_then_error_text_is_that_of_redis(argv: list[bytes],
     assert str(caught.value) == text
 
 
-def test_lookup_when_unknown_request_is_huge_then_error_stays_short() -> None:
+def test_unknown_command_error_truncates_huge_arguments() -> None:
     """An error quotes at most 128 bytes of the name and about as much of the arguments."""
     with pytest.raises(BadRequestError) as caught:
         lookup([b"x" * 10_000, b"y" * 100, b"z" * 10_000, b"never shown"])
@@ -125,7 +125,7 @@ def test_lookup_when_unknown_request_is_huge_then_error_stays_short() -> None:
     assert "never" not in str(caught.value)
 
 
-def test_lookup_when_internal_then_unknown() -> None:
+def test_internal_purge_command_is_unknown_to_clients() -> None:
     """A client can't purge: PURGE trusts the expiries that it names."""
     assert b"PURGE" in INTERNAL
     assert refusal("PURGE k 1").startswith("unknown command 'PURGE'")
@@ -151,7 +151,9 @@ def test_lookup_when_internal_then_unknown() -> None:
         ("GET k", False),
     ],
 )
-def test_ack_before_apply_when_reply_may_depend_on_state_then_false(line: str, acks: bool) -> None:
+def test_only_writes_that_always_reply_ok_can_be_acknowledged_before_apply(
+    line: str, acks: bool
+) -> None:
     """Only a write that answers OK whatever there is may be answered before it is applied."""
     assert can_ack_before_apply(to_argv(line)) is acks
 
@@ -160,7 +162,7 @@ def test_ack_before_apply_when_reply_may_depend_on_state_then_false(line: str, a
 
 
 @given(st.integers(INT64_MIN, INT64_MAX))
-def test_parse_int_when_canonical_then_its_number(number: int) -> None:
+def test_parse_int_accepts_every_canonical_64_bit_integer(number: int) -> None:
     """Every signed 64-bit integer has exactly one spelling."""
     assert parse_int(str(number).encode()) == number
 
@@ -170,7 +172,7 @@ def test_parse_int_when_canonical_then_its_number(number: int) -> None:
     [" 11", "11 ", "011", "+11", "-0", "", "-", "1e3", "1_0", "0x1", "1.0", "--1", "1\n", "\u0663",
      str(2**63), str(-(2**63) - 1), "9" * 5000],
 )  # fmt: skip
-def test_parse_int_when_not_canonical_then_refused(text: str) -> None:
+def test_parse_int_rejects_non_canonical_and_out_of_range_numbers(text: str) -> None:
     """Python's int() would take some of these."""
     with pytest.raises(BadRequestError, match="value is not an integer"):
         parse_int(text.encode())
@@ -197,7 +199,7 @@ NOT_AN_INTEGER = "value is not an integer or out of range"
         ("KEYS " + "a" * PATTERN_BYTES_MAX, ""),
     ],
 )
-def test_check_when_no_state_is_needed_then_answers_before_the_log(line: str, text: str) -> None:
+def test_invalid_arguments_are_rejected_before_they_reach_the_log(line: str, text: str) -> None:
     """What Redis says of its own commands is in ``tests/compatibility/redis_replies``."""
     assert refusal(line) == text
 
@@ -237,14 +239,14 @@ NOT_IN_ORDER = "serials begin with 1, and the first unanswered is not after its 
         ("session do 0 9223372036854775807 1 set k v nx", ""),
     ],
 )
-def test_check_of_a_session_when_no_state_is_needed_then_answers_before_the_log(
+def test_invalid_session_commands_are_rejected_before_they_reach_the_log(
     line: str, text: str
 ) -> None:
     """Neither its own faults nor those of the command in it become an entry."""
     assert refusal(line) == text
 
 
-def test_acting_when_in_a_session_then_is_the_command_in_it() -> None:
+def test_unwrap_session_returns_the_command_inside_session_do() -> None:
     """This is the command that decides what a request does to the data."""
     assert unwrap_session(to_argv("session do 1 2 1 set k v")) == to_argv("set k v")
     for line in ("set k v", "session open", "mset a 1 b 2 c 3"):
@@ -262,7 +264,7 @@ def test_acting_when_in_a_session_then_is_the_command_in_it() -> None:
         "SESSION DO 1 1 1 SET {} v",
     ],
 )
-def test_check_of_a_write_when_a_key_is_too_long_then_refused(line: str) -> None:
+def test_write_to_a_key_longer_than_64_kib_is_rejected(line: str) -> None:
     """KEYS compares a pattern with all of a key, and no other thread runs meanwhile."""
     longest = "k" * KEY_BYTES_MAX
 
@@ -271,7 +273,7 @@ def test_check_of_a_write_when_a_key_is_too_long_then_refused(line: str) -> None
         validate(to_argv(line.format(longest + "k")))
 
 
-def test_check_when_only_values_are_long_or_nothing_is_written_then_passed() -> None:
+def test_key_length_limit_applies_to_neither_values_nor_reads() -> None:
     """The limit is not for values; and to read a key that can't be there does no harm."""
     longer = "k" * (KEY_BYTES_MAX + 1)
 
@@ -292,19 +294,19 @@ def test_check_when_only_values_are_long_or_nothing_is_written_then_passed() -> 
         (b"a{foo}{bar}", 12182),
     ],
 )
-def test_crc16_slot_when_known_then_equal(key: bytes, slot: int) -> None:
+def test_hash_slots_match_the_redis_cluster_specification(key: bytes, slot: int) -> None:
     """Source: Redis cluster specification; 0x31C3 is CRC16/XMODEM's check value."""
     assert crc16_slot(key) == slot
 
 
-def test_crc16_slot_when_tag_is_empty_or_open_then_whole_key_counts() -> None:
+def test_hash_slot_uses_the_whole_key_if_the_hash_tag_is_empty_or_unclosed() -> None:
     """Only a non-empty tag groups keys. Source: Redis cluster specification, "Hash tags"."""
     assert crc16_slot(b"{}foo") != crc16_slot(b"{}bar")
     assert crc16_slot(b"{foo") != crc16_slot(b"foo")
     assert crc16_slot(b"x{{foo}}") == crc16_slot(b"{foo")
 
 
-def test_restore_of_a_string_needs_no_newer_members() -> None:
+def test_restore_of_a_string_works_during_a_rolling_upgrade() -> None:
     """It works during an upgrade, as it did before there were collections."""
     string, members = encode_dump(b"x"), b"\x02\x01\x01a" + bytes(10)
 
@@ -313,6 +315,6 @@ def test_restore_of_a_string_needs_no_newer_members() -> None:
     assert levels == [USERS_LEVEL, BLOCKS_LEVEL]
 
 
-def test_restore_of_a_dump_that_old_members_do_not_know_waits_for_the_last_of_them() -> None:
+def test_restore_of_a_newer_dump_format_requires_all_members_to_be_upgraded() -> None:
     for command in (b"RESTORE", b"restore-asking"):
         assert required_cluster_level([command, b"k", b"0", b"\x1a" + bytes(10)]) == NEW_DUMPS_LEVEL

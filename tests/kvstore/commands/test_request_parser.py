@@ -73,7 +73,7 @@ def parse_step_by_step(
         [b"MSET", *[b"%d" % i for i in range(200)]],
     ],
 )
-def test_resp_when_well_formed_then_argv_is_what_was_sent(argv: list[bytes]) -> None:
+def test_resp_parser_returns_binary_arguments_unchanged(argv: list[bytes]) -> None:
     """Arguments are any bytes of any length."""
     data = PING + encode_request(argv) + PING
 
@@ -94,7 +94,9 @@ def test_resp_when_well_formed_then_argv_is_what_was_sent(argv: list[bytes]) -> 
         (b"*2\r\n$4\r\nECHO\r\n$1\r\nzXX", [[b"ECHO", b"z"]]),
     ],
 )
-def test_resp_when_unusual_then_taken_as_redis_takes_it(data: bytes, items: list[object]) -> None:
+def test_resp_parser_accepts_inline_and_empty_requests_like_redis(
+    data: bytes, items: list[object]
+) -> None:
     """Redis takes inline and empty requests, and does not check the end of a bulk (seen on 7.0.15)."""
     assert outcome(PING + data + PING) == ([[b"PING"], *items, [b"PING"]], False)
 
@@ -124,7 +126,9 @@ def test_resp_when_unusual_then_taken_as_redis_takes_it(data: bytes, items: list
         (b"PING 'a\\'\r\n", "unbalanced quotes in request"),
     ],
 )
-def test_resp_when_malformed_then_redis_error_and_parsing_stops(data: bytes, text: str) -> None:
+def test_resp_parser_stops_at_malformed_input_with_the_same_error_as_redis(
+    data: bytes, text: str
+) -> None:
     """The error is the last item. The requests before it are answered, and the rest is not read."""
     fault = ("ProtocolError", f"Protocol error: {text}")
 
@@ -140,7 +144,7 @@ def test_resp_when_malformed_then_redis_error_and_parsing_stops(data: bytes, tex
         (b"*1\r\n$" + b"1" * (LINE_BYTES_MAX + 2), "too big bulk count string"),
     ],
 )
-def test_resp_when_a_line_does_not_end_then_cut_off(data: bytes, text: str) -> None:
+def test_resp_parser_rejects_a_line_longer_than_64_kib(data: bytes, text: str) -> None:
     """64 KiB without the end of a line can't be a header, whatever follows."""
     fault = ("ProtocolError", f"Protocol error: {text}")
 
@@ -151,14 +155,14 @@ def test_resp_when_a_line_does_not_end_then_cut_off(data: bytes, text: str) -> N
     "line", [b"POST / HTTP/1.1\r\n", b"post x\n", b"Host: x\r\n", b"GET / HTTP/1.1\r\n"]
 )
 @pytest.mark.parametrize("start", [PING, b"PING\n"])
-def test_either_protocol_when_a_browser_calls_then_closed_without_a_reply(
+def test_http_request_on_the_client_port_closes_the_connection_without_a_reply(
     line: bytes, start: bytes
 ) -> None:
     """A web page can make a browser send such requests. They must not write."""
     assert outcome(start + line + b"SET k v\r\n") == ([[b"PING"]], True)
 
 
-def test_resp_when_request_is_at_the_limit_then_taken_and_one_byte_more_refused() -> None:
+def test_resp_parser_enforces_the_request_size_limit_to_the_byte() -> None:
     """The limit is for one request, not for all bytes that arrive at once."""
     request = encode_request([b"SET", b"k", b"v" * 500])
 
@@ -183,7 +187,7 @@ def test_resp_when_request_is_at_the_limit_then_taken_and_one_byte_more_refused(
     "claim", [b"*1\r\n$500000000\r\n", b"*1000000000\r\n", b"*1048577\r\n$4\r\n"]
 )
 @pytest.mark.parametrize("request_bytes_max", [64 * MEBIBYTE, 1024 * MEBIBYTE])
-def test_resp_when_header_claims_much_then_nothing_is_allocated(
+def test_resp_parser_allocates_no_memory_for_a_huge_announced_length(
     claim: bytes, request_bytes_max: int
 ) -> None:
     """Memory follows the bytes that came, not those that were announced."""
@@ -197,7 +201,7 @@ def test_resp_when_header_claims_much_then_nothing_is_allocated(
     assert peak_bytes < 100_000
 
 
-def test_resp_when_arguments_are_many_then_counted_before_they_come() -> None:
+def test_resp_parser_rejects_too_many_arguments_from_the_header_alone() -> None:
     """Tiny arguments take far more memory than bytes, so their number has a limit too."""
     assert outcome(b"*100000\r\n", 1000) == (
         [("TooLargeError", "a request may have 1055 arguments at most")],
@@ -223,7 +227,7 @@ def is_linear(work: Callable[[int], object], amount: int) -> bool:
 
 
 @pytest.mark.slow
-def test_resp_when_a_megabyte_comes_in_tiny_chunks_then_linear() -> None:
+def test_parsing_a_large_value_in_tiny_chunks_takes_linear_time() -> None:
     """A value in 16,000 chunks is not copied 16,000 times, nor is a line."""
 
     def send(size: int) -> None:
@@ -236,7 +240,7 @@ def test_resp_when_a_megabyte_comes_in_tiny_chunks_then_linear() -> None:
 
 
 @pytest.mark.slow
-def test_resp_when_many_are_pipelined_then_linear() -> None:
+def test_parsing_a_long_pipeline_takes_linear_time() -> None:
     """No request causes the rest to be copied or split again, even if the fast path refuses it."""
     odd = b"*2\r\n$4\r\nECHO\r\n$2\r\n\r\n\r\n"
 
@@ -259,7 +263,7 @@ def test_resp_when_many_are_pipelined_then_linear() -> None:
         (b"", []),
     ],
 )
-def test_end_when_the_last_line_has_no_newline_then_it_may_still_ask(
+def test_plain_text_read_without_a_final_newline_is_accepted_at_eof(
     data: bytes, requests: list[object]
 ) -> None:
     """``printf 'GET x' | nc`` sends such a line. A fragment of a RESP request is not answered."""
@@ -277,7 +281,7 @@ def test_end_when_the_last_line_has_no_newline_then_it_may_still_ask(
         *(b"EXEC", b"MEMBER REMOVE node1", b"CONFIG SET maxmemory 1", b"FLUSHAL", b'SET "a'),
     ],
 )
-def test_end_when_the_last_line_may_be_cut_then_it_changes_nothing(
+def test_plain_text_write_without_a_final_newline_is_refused_at_eof(
     before: bytes, line: bytes
 ) -> None:
     """What was sent may have been ``SET balance 1000000``."""
@@ -291,7 +295,7 @@ def test_end_when_the_last_line_may_be_cut_then_it_changes_nothing(
     assert "not done" in str(refusal)
 
 
-def test_parser_when_broken_then_takes_and_keeps_nothing_more() -> None:
+def test_request_parser_discards_all_input_after_a_protocol_error() -> None:
     """After a fatal fault the sender's bytes are dropped, so that they can't fill the memory."""
     parser = RequestParser(MEBIBYTE)
     parser.feed(b"*x\r\n")
@@ -315,7 +319,7 @@ STREAMS = st.lists(TOKENS | st.binary(max_size=8), max_size=20).map(b"".join)
 
 @pytest.mark.slow
 @given(STREAMS, st.lists(st.integers(1, 12), max_size=60), st.sampled_from([20, 60, MEBIBYTE]))
-def test_parser_when_fed_anything_in_any_chunks_then_same_outcome(
+def test_request_parser_result_does_not_depend_on_chunk_boundaries(
     data: bytes, sizes: list[int], request_bytes_max: int
 ) -> None:
     """The result depends neither on where the network splits the bytes nor on the fast path."""
@@ -334,7 +338,9 @@ def test_parser_when_fed_anything_in_any_chunks_then_same_outcome(
 
 @pytest.mark.slow
 @given(st.lists(st.lists(st.binary(max_size=30), min_size=1, max_size=70), max_size=5))
-def test_request_when_encoded_then_parsed_as_it_was(requests: list[list[bytes]]) -> None:
+def test_request_round_trips_through_the_resp_encoder_and_parser(
+    requests: list[list[bytes]],
+) -> None:
     """Our server reads what our client sends."""
     data = b"".join(map(encode_request, requests))
 
@@ -381,7 +387,7 @@ def test_request_when_encoded_then_parsed_as_it_was(requests: list[list[bytes]])
     ],
 )
 @pytest.mark.parametrize("ending", [b"\n", b"\r\n"])
-def test_line_when_split_then_value_is_verbatim(
+def test_plain_text_parser_splits_arguments_but_keeps_values_verbatim(
     line: bytes, argv: list[bytes], ending: bytes
 ) -> None:
     """SET and CAS take the rest of the line; a key in double quotes may hold blanks."""
@@ -389,7 +395,7 @@ def test_line_when_split_then_value_is_verbatim(
 
 
 @pytest.mark.parametrize("arg", [b"[1 ", b"[1]x ", b'{"', b'["\\"] ', b"[1] "])
-def test_line_when_it_is_full_of_brackets_then_linear(arg: bytes) -> None:
+def test_parsing_a_plain_text_line_full_of_brackets_takes_linear_time(arg: bytes) -> None:
     """Text that only begins like JSON is searched once, not again at each bracket."""
     line = b"MGET " + arg * (LINE_BYTES_MAX // len(arg) - 2) + b"\n"
     began_s = time.process_time()
@@ -399,13 +405,13 @@ def test_line_when_it_is_full_of_brackets_then_linear(arg: bytes) -> None:
     assert time.process_time() - began_s < 5
 
 
-def test_line_when_blank_then_ignored() -> None:
+def test_plain_text_parser_ignores_blank_lines() -> None:
     """Pressing Enter in ``nc`` does nothing."""
     assert outcome(b"\n  \r\n\t\nPING\n\n") == ([[b"PING"]], False)
 
 
 @pytest.mark.parametrize("line", [b'SET "k v', b'GET "k"v', b'"', b'CAS "k\\" 1 v'])
-def test_line_when_quotes_are_unbalanced_then_only_that_line_is_refused(line: bytes) -> None:
+def test_plain_text_parser_continues_after_a_line_with_unbalanced_quotes(line: bytes) -> None:
     """A typing mistake does not cost the connection."""
     items, broken = outcome(b"PING\n" + line + b"\nPING\n")
 
@@ -414,7 +420,7 @@ def test_line_when_quotes_are_unbalanced_then_only_that_line_is_refused(line: by
     assert not broken
 
 
-def test_protocol_when_first_byte_is_no_star_then_plain_text_permanently() -> None:
+def test_connection_that_begins_in_plain_text_never_switches_to_resp() -> None:
     """A connection speaks one protocol: a later ``*`` is an ordinary argument."""
     parser = RequestParser(MEBIBYTE)
     parser.feed(b"PING\n*1\r\n")
@@ -443,7 +449,7 @@ def test_protocol_when_first_byte_is_no_star_then_plain_text_permanently() -> No
         (b"AUTH secret\r", None),
     ],
 )
-def test_protocol_when_a_health_check_begins_then_resp(
+def test_inline_health_check_with_crlf_is_detected_as_resp(
     begin: bytes, wire_protocol: str | None
 ) -> None:
     """HAProxy and redis-benchmark send inline requests, and expect ``+OK`` and ``+PONG``."""
@@ -459,7 +465,7 @@ def test_protocol_when_a_health_check_begins_then_resp(
         assert bool(taken) is (wire_protocol is not None)
 
 
-def test_protocol_when_a_password_never_ends_then_refused() -> None:
+def test_unterminated_auth_line_is_rejected_at_the_request_size_limit() -> None:
     """An unauthenticated client can't fill the memory with it."""
     data = b"AUTH " + b"x" * 3000
     fault = ("TooLargeError", "the request is larger than 2000 bytes")
@@ -468,7 +474,7 @@ def test_protocol_when_a_password_never_ends_then_refused() -> None:
     assert parse(split_into_chunks(data, 999), 2000) == ([fault], True)
 
 
-def test_line_when_longer_than_64_kib_then_only_a_value_may_be() -> None:
+def test_only_set_and_cas_lines_may_exceed_64_kib_in_plain_text() -> None:
     """Only SET and CAS may be longer, up to the limit of a request. Others end the connection."""
     value = b"v" * (LINE_BYTES_MAX + 100)
 
@@ -489,7 +495,7 @@ def test_line_when_longer_than_64_kib_then_only_a_value_may_be() -> None:
 
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"x" * LINE_BYTES_MAX])
-def test_line_when_value_is_over_the_limit_then_refused(ending: bytes) -> None:
+def test_plain_text_set_over_the_request_size_limit_is_rejected(ending: bytes) -> None:
     """A line that never ends is cut off as soon as it is too long, newline or not."""
     data = b"SET k " + b"v" * LINE_BYTES_MAX + b"v" * 100 + ending
     fault = ("TooLargeError", f"the request is larger than {LINE_BYTES_MAX + 50} bytes")

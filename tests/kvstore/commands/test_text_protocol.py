@@ -42,9 +42,7 @@ from tests.kvstore.protocol.test_json_values import NUMBER_TEXTS
         ([BusyError("later")], '[{"code": "BUSY", "message": "later"}]'),
     ],
 )
-def test_line_value_when_shown_then_json_as_stored_or_text_or_base64(
-    reply: Reply, shown: str
-) -> None:
+def test_plain_text_reply_shows_a_value_as_json_text_or_base64(reply: Reply, shown: str) -> None:
     """An object that has only "base64" always means bytes that are not UTF-8."""
     assert value_to_json(reply) == shown
 
@@ -63,7 +61,7 @@ DOCUMENTS = st.recursive(
 
 @pytest.mark.proof
 @given(DOCUMENTS)
-def test_document_when_shown_in_a_line_then_is_preserved_byte_for_byte(document: str) -> None:
+def test_plain_text_reply_preserves_stored_json_except_for_line_breaks(document: str) -> None:
     """Only its line breaks become blanks. They are never within a string."""
     line = encode_line({"value": value_to_json(document.encode())})
 
@@ -71,7 +69,7 @@ def test_document_when_shown_in_a_line_then_is_preserved_byte_for_byte(document:
     assert line.decode() == f'{{"value": {shown}}}\n'
 
 
-def test_line_value_when_very_large_then_text_even_if_it_is_json() -> None:
+def test_plain_text_reply_shows_very_large_json_as_a_string() -> None:
     """While Python reads a large document as JSON, no other thread of the node runs."""
     digits = JSON_BYTES_MAX // 2
     document, larger = b"[%b]" % (b" " * (JSON_BYTES_MAX - 2)), b'"%b"' % (b"1" * digits)
@@ -86,14 +84,14 @@ def test_line_value_when_very_large_then_text_even_if_it_is_json() -> None:
     ]
 
 
-def test_line_key_when_it_looks_like_json_then_still_text() -> None:
+def test_plain_text_reply_never_interprets_a_key_as_json() -> None:
     """Keys are names: the key ``1`` is not a number."""
     assert [key_to_json(key) for key in (b"1", b"a b", b"\xff")] == ["1", "a b", {"base64": "/w=="}]
 
 
 @pytest.mark.slow
 @given(st.dictionaries(st.text(), st.binary(max_size=20) | st.text(), max_size=4))
-def test_line_when_encoded_then_one_line_of_json(values: dict[str, bytes | str]) -> None:
+def test_plain_text_reply_is_always_one_line_of_valid_json(values: dict[str, bytes | str]) -> None:
     """Whatever is in the values, the reply is one line that any JSON reader takes."""
     fields = {
         name: value_to_json(value) if isinstance(value, bytes) else value
@@ -110,7 +108,7 @@ def test_line_when_encoded_then_one_line_of_json(values: dict[str, bytes | str])
     }
 
 
-def test_line_when_text_is_not_ascii_then_readable() -> None:
+def test_plain_text_reply_writes_non_ascii_text_as_utf8() -> None:
     """Text is written as UTF-8. Only a lone surrogate is escaped."""
     assert (
         encode_line({"status": "OK", "value": "\u00e9"})

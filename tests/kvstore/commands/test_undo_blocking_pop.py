@@ -28,7 +28,7 @@ def deliver(store: KeyValueStore, line: str) -> Reply:
 
 
 @pytest.mark.parametrize("line", TAKES)
-def test_element_when_requeued_then_all_is_as_before(line: str) -> None:
+def test_requeue_puts_a_popped_element_back_at_its_original_position(line: str) -> None:
     store = new_store()
     write_lines(store, *BEFORE)
     before = contents(store)
@@ -51,7 +51,7 @@ def new_store_like() -> KeyValueStore:
     return store
 
 
-def test_element_when_acknowledged_then_is_not_requeued() -> None:
+def test_acknowledged_pop_cannot_be_requeued() -> None:
     store = new_store_like()
     deliver(store, "BLPOP l 0")
 
@@ -61,7 +61,7 @@ def test_element_when_acknowledged_then_is_not_requeued() -> None:
     assert contents(store)[0] == [b"b", b"c", b"d"]
 
 
-def test_nothing_to_take_then_nothing_is_kept() -> None:
+def test_blocking_pop_of_a_missing_key_records_no_pending_delivery() -> None:
     store = new_store_like()
 
     deliver(store, "BLPOP none 0")
@@ -70,7 +70,7 @@ def test_nothing_to_take_then_nothing_is_kept() -> None:
     assert not store.deliveries
 
 
-def test_moved_element_that_somebody_has_taken_then_it_stays_taken() -> None:
+def test_requeue_does_not_undo_a_blmove_whose_element_was_already_removed() -> None:
     store = new_store_like()
     deliver(store, "BLMOVE l other LEFT LEFT 0")
     write_lines(store, "LPUSH other first", "LREM other 1 a")
@@ -81,7 +81,7 @@ def test_moved_element_that_somebody_has_taken_then_it_stays_taken() -> None:
 
 
 @pytest.mark.parametrize("line", ["BLPOP l 0", "BLMOVE l other LEFT LEFT 0"])
-def test_value_of_another_type_in_its_place_then_that_stays(line: str) -> None:
+def test_requeue_does_not_overwrite_a_key_that_now_has_another_type(line: str) -> None:
     store = new_store_like()
     deliver(store, line)
     write_lines(store, "SET l text")
@@ -91,7 +91,7 @@ def test_value_of_another_type_in_its_place_then_that_stays(line: str) -> None:
     assert read_one(store, [b"GET", b"l"], NOW) == b"text"
 
 
-def test_delivery_in_another_database_then_is_requeued_there() -> None:
+def test_requeue_returns_an_element_to_its_original_database() -> None:
     store = new_store()
     write_lines(store, "IN 3 RPUSH l a", "IN 3 DELIVER name BLPOP l 0", "REQUEUE name")
 

@@ -103,7 +103,7 @@ def bulk(value: bytes | None) -> bytes:
     return b"$-1\r\n" if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
 
 
-def test_requests_of_many_clients_then_each_gets_its_own_replies(
+def test_each_client_in_a_read_batch_gets_its_own_replies(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """One request, or several, some for keys that there are not."""
@@ -123,7 +123,7 @@ def test_requests_of_many_clients_then_each_gets_its_own_replies(
 
 
 @pytest.mark.parametrize("line", [b"SET a 1\n", b"GET a\n"])
-def test_batch_in_flight_when_it_is_late_then_the_next_one_does_not_wait_for_it(
+def test_next_request_batch_does_not_wait_for_an_overdue_one(
     node: HoldingNode, clients: Sequence[socket.socket], clock: SteppedClock, line: bytes
 ) -> None:
     clients[0].sendall(encode_request(line.split()))
@@ -135,7 +135,7 @@ def test_batch_in_flight_when_it_is_late_then_the_next_one_does_not_wait_for_it(
     eventually(lambda: len(node.held) == 3, "it is in flight too")
 
 
-def test_sets_of_many_clients_then_they_share_an_entry(
+def test_set_commands_of_many_clients_share_one_log_entry(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     before = len(node.entries) + 1  # that of the first SET
@@ -150,7 +150,7 @@ def test_sets_of_many_clients_then_they_share_an_entry(
     assert read_one(node.store, [b"GET", b"key 7"], 0) == b"7"
 
 
-def test_writes_when_there_are_many_then_no_more_are_proposed_than_a_message_holds(
+def test_write_batches_are_split_to_fit_into_a_raft_message(
     server: TCPServer,
     node: HoldingNode,
     clients: list[socket.socket],
@@ -174,7 +174,7 @@ def test_writes_when_there_are_many_then_no_more_are_proposed_than_a_message_hol
     assert counts == [1, 6, 6, 6, 2]
 
 
-def test_value_when_it_looks_like_a_request_and_comes_late_then_it_is_no_request(
+def test_late_arriving_value_that_looks_like_a_request_is_not_executed(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """What was sent before it is answered by then."""
@@ -193,7 +193,7 @@ def test_value_when_it_looks_like_a_request_and_comes_late_then_it_is_no_request
 
 
 @pytest.mark.slow
-def test_large_values_of_many_clients_then_each_is_stored_as_it_was_sent(
+def test_large_values_sent_concurrently_are_stored_intact(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """They arrive in chunks, while others are answered."""
@@ -215,7 +215,7 @@ def test_large_values_of_many_clients_then_each_is_stored_as_it_was_sent(
             assert receive(clients[0], len(bulk(value))) == bulk(value)
 
 
-def test_other_writes_when_sets_never_stop_then_they_are_not_starved(
+def test_set_commands_do_not_starve_other_batched_writes(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """All writes that have gathered go together, whatever they are."""
@@ -233,7 +233,7 @@ def test_other_writes_when_sets_never_stop_then_they_are_not_starved(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("odd", [b"\r\n", b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nx", b"x" * 5000])
-def test_value_when_it_is_odd_then_it_is_set_as_it_is_and_others_are_not_harmed(
+def test_value_with_crlf_or_resp_syntax_does_not_corrupt_a_batch_of_writes(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket], odd: bytes
 ) -> None:
     """Its lines may look like requests, or it is too long for the fast path."""
@@ -248,7 +248,7 @@ def test_value_when_it_is_odd_then_it_is_set_as_it_is_and_others_are_not_harmed(
     assert stored == values
 
 
-def test_sets_when_the_leadership_is_lost_then_their_outcome_is_unknown(
+def test_batched_set_commands_get_an_unknown_error_when_leadership_is_lost(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """None is refused as if it was not done: the next primary may have it."""
@@ -262,7 +262,7 @@ def test_sets_when_the_leadership_is_lost_then_their_outcome_is_unknown(
     assert {sock.recv(1000).split()[0] for sock in clients} == {b"-UNKNOWN"}
 
 
-def test_requests_when_nothing_was_proposed_then_they_are_tried_again(
+def test_batched_writes_are_retried_if_their_proposal_was_refused(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """The clients' own threads do that, and the connections go on."""
@@ -278,7 +278,7 @@ def test_requests_when_nothing_was_proposed_then_they_are_tried_again(
     assert receive(clients[0], 7) == bulk(b"1")
 
 
-def test_set_when_only_a_part_of_its_value_is_here_then_it_waits_for_the_rest(
+def test_set_with_a_partly_received_value_waits_for_the_rest(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """What is here ends with a line, and has as many lines as a whole request."""
@@ -295,7 +295,7 @@ def test_set_when_only_a_part_of_its_value_is_here_then_it_waits_for_the_rest(
     assert read_one(node.store, [b"GET", b"a"], 0) == value
 
 
-def test_requests_when_more_come_before_the_first_are_answered_then_the_replies_keep_their_order(
+def test_replies_keep_their_order_when_requests_arrive_behind_a_batched_write(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """The connection's own thread answers what comes later."""
@@ -310,7 +310,7 @@ def test_requests_when_more_come_before_the_first_are_answered_then_the_replies_
     assert {receive(sock, 19) for sock in clients} == {b"+OK\r\n" + bulk(b"1") + b"+PONG\r\n"}
 
 
-def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_done(
+def test_queued_write_of_a_disconnected_client_is_dropped_after_a_leader_change(
     server: TCPServer, node: HoldingNode, clients: list[socket.socket]
 ) -> None:
     """The client has timed out, and may have sent the same write to another node."""
@@ -335,7 +335,7 @@ def depose(node: HoldingNode) -> None:
     node.driver.leader_changes += 1
 
 
-def test_plain_text_write_when_the_leadership_is_lost_meanwhile_then_is_not_forwarded(
+def test_plain_text_write_is_not_forwarded_if_leadership_ends_during_its_proposal(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the primary serves the plain-text protocol."""
@@ -355,7 +355,7 @@ def test_plain_text_write_when_the_leadership_is_lost_meanwhile_then_is_not_forw
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_plain_text_write_when_the_leadership_is_lost_in_the_same_iteration_then_is_not_forwarded(
+def test_plain_text_write_is_not_forwarded_if_leadership_ends_while_it_is_batched(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary that has hung reads its clients' writes and its successor's heartbeat together."""
@@ -370,7 +370,7 @@ def test_plain_text_write_when_the_leadership_is_lost_in_the_same_iteration_then
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_plain_text_write_when_the_leadership_is_lost_during_a_script_then_is_not_forwarded(
+def test_plain_text_write_is_not_forwarded_if_leadership_ends_during_a_script(
     server: TCPServer, node: HoldingNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -385,7 +385,7 @@ def test_plain_text_write_when_the_leadership_is_lost_during_a_script_then_is_no
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_write_on_a_clients_thread_is_bound_to_the_term_only_for_a_plain_text_client(
+def test_client_thread_pins_only_plain_text_writes_to_the_current_term(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leadership may end between that thread's check and its proposal."""

@@ -71,7 +71,7 @@ def staying_count(server: TCPServer) -> int:
     return sum(each.client.state is OPEN for each in server._list_connections())
 
 
-def test_subscription_that_follows_the_move_is_refused_so_that_it_begins_elsewhere(server, dial):
+def test_subscribe_on_a_draining_connection_is_told_to_resume_elsewhere(server, dial):
     wire = dial()
     (connection,) = server._list_connections()
     connection.client.drain()  # as the mover does, just before it stops reading
@@ -80,7 +80,7 @@ def test_subscription_that_follows_the_move_is_refused_so_that_it_begins_elsewhe
     assert not connection.client.is_subscribed
 
 
-def test_connection_that_is_about_to_subscribe_is_not_closed(server, dial):
+def test_stopping_node_does_not_drain_a_connection_that_is_about_to_subscribe(server, dial):
     dial()
     (connection,) = server._list_connections()
     connection.client.open_output_buffer()
@@ -93,7 +93,7 @@ def test_connection_that_is_about_to_subscribe_is_not_closed(server, dial):
     assert staying_count(server) == 0
 
 
-def test_only_active_and_blocked_session_connections_are_moved(server, dial, clock):
+def test_stopping_node_drains_only_active_or_blocked_session_connections(server, dial, clock):
     idle, waiting = dial(), dial()
     Batch(waiting, "BLPOP q 0").send(waiting)
     eventually(lambda: blocked(server) or None, "the pop to block")
@@ -112,7 +112,7 @@ def test_only_active_and_blocked_session_connections_are_moved(server, dial, clo
         assert plain.recv(100) == b"+PONG\r\n"
 
 
-def test_connections_are_moved_at_a_pace_and_the_latest_first(server, dial, clock):
+def test_stopping_node_drains_connections_gradually_and_newest_first(server, dial, clock):
     wires = []
     for _ in range(3):
         clock.skip(0.01)
@@ -128,7 +128,7 @@ def test_connections_are_moved_at_a_pace_and_the_latest_first(server, dial, cloc
     assert staying_count(server) == 0
 
 
-def test_node_serves_on_until_a_moved_connection_has_its_last_reply(server, dial, node):
+def test_stopping_node_waits_for_the_last_reply_of_a_draining_connection(server, dial, node):
     wire, mover = dial(), mover_of(server)
     node.disk_hangs = True
     Batch(wire, "SET k v").send(wire)
@@ -141,7 +141,7 @@ def test_node_serves_on_until_a_moved_connection_has_its_last_reply(server, dial
     await_end(mover)
 
 
-def test_pace_rises_as_far_as_the_deadline_demands(server, dial, clock):
+def test_stopping_node_drains_connections_faster_to_meet_its_deadline(server, dial, clock):
     for _ in range(20):
         dial()
     mover = mover_of(server)
@@ -153,7 +153,7 @@ def test_pace_rises_as_far_as_the_deadline_demands(server, dial, clock):
     assert not mover.step()
 
 
-def test_moved_connection_does_not_count_as_closed_on_purpose(server, dial):
+def test_connection_drained_at_shutdown_is_not_reported_as_killed(server, dial):
     wire, prober = dial("ONCE PROXY"), dial("ONCE PROBE STATE")
     (token,) = wire.ask("ONCE ID")
 
@@ -165,7 +165,9 @@ def test_moved_connection_does_not_count_as_closed_on_purpose(server, dial):
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
-def test_node_when_waiting_helps_nobody_then_it_does_not(server, dial, is_cut_off, monkeypatch):
+def test_stopping_node_skips_draining_if_isolated_or_needed_for_the_majority(
+    server, dial, is_cut_off, monkeypatch
+):
     wire = dial()
     if is_cut_off:
         monkeypatch.setattr(PromptInternalApi, "availability", lambda _: Availability.UNAVAILABLE)
@@ -192,7 +194,7 @@ def test_node_when_waiting_helps_nobody_then_it_does_not(server, dial, is_cut_of
         ("abc", {"a": "1", "b": "1"}, {}, True),
     ],
 )
-def test_others_can_serve_if_a_majority_goes_on(
+def test_stopping_node_expects_others_to_serve_only_if_a_majority_remains(
     server, node, monkeypatch, voters, running, stopping, can_serve
 ):
     monkeypatch.setattr(PromptNode, "membership", membership(voters))

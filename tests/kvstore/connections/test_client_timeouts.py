@@ -92,7 +92,7 @@ OCCASIONS: dict[str, Callable[[TCPServer, SteppedClock], object]] = {
 
 
 @pytest.mark.parametrize("occasion", OCCASIONS)
-def test_idle_clients_are_not_visited(
+def test_periodic_checks_do_no_work_for_idle_clients(
     server: TCPServer,
     clock: SteppedClock,
     crowd: Crowd,
@@ -112,7 +112,7 @@ def test_idle_clients_are_not_visited(
     assert not visited & idle_ids
 
 
-def test_tick_visits_neither_subscribers_nor_blocked_clients(
+def test_timeout_check_does_no_work_for_subscribers_or_blocked_clients(
     server: TCPServer, clock: SteppedClock, crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(server, idle_s_max=TIMEOUT_S)
@@ -129,7 +129,7 @@ def test_tick_visits_neither_subscribers_nor_blocked_clients(
     assert len(server.service.clients) == 2
 
 
-def test_worker_comes_to_rest_after_its_job_has_arrived(
+def test_timeout_check_does_no_work_for_an_idle_client_after_its_blpop_returns(
     server: TCPServer, clock: SteppedClock, crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crowd.connect("RPUSH jobs job", "BLPOP jobs 0")
@@ -141,7 +141,7 @@ def test_worker_comes_to_rest_after_its_job_has_arrived(
     assert not visited
 
 
-def test_timeout_that_is_set_later_closes_a_resting_client(
+def test_enabling_the_idle_timeout_closes_an_already_idle_client(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     sock = crowd.connect()
@@ -156,7 +156,7 @@ def test_timeout_that_is_set_later_closes_a_resting_client(
     assert sock.recv(1) == b""
 
 
-def test_timeout_counts_from_the_last_request(
+def test_idle_timeout_counts_from_the_last_request(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     sock = crowd.connect()
@@ -174,7 +174,7 @@ def test_timeout_counts_from_the_last_request(
     assert sock.recv(1) == b""
 
 
-def test_timeout_applies_again_to_a_former_subscriber(
+def test_idle_timeout_applies_again_after_unsubscribe(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     sock = crowd.connect()
@@ -193,7 +193,7 @@ def test_timeout_applies_again_to_a_former_subscriber(
     assert sock.recv(1) == b""
 
 
-def test_timeout_applies_again_after_a_blocking_pop(
+def test_idle_timeout_applies_again_after_a_blocking_pop(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     """The client sends nothing when its wait ends, so only its new state makes it active."""
@@ -215,7 +215,7 @@ def test_timeout_applies_again_after_a_blocking_pop(
     assert client.socket.is_closed_on_purpose
 
 
-def test_resting_client_that_stalls_in_a_request_is_closed(
+def test_previously_idle_client_that_stalls_mid_request_is_disconnected(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     sock = crowd.connect()
@@ -229,7 +229,9 @@ def test_resting_client_that_stalls_in_a_request_is_closed(
     assert sock.recv(1) == b""
 
 
-def test_node_without_a_primary_closes_resting_subscribers(server: TCPServer, crowd: Crowd) -> None:
+def test_node_without_a_primary_disconnects_idle_subscribers(
+    server: TCPServer, crowd: Crowd
+) -> None:
     sock = crowd.connect("SUBSCRIBE news")
     crowd.rest()
 
@@ -238,7 +240,7 @@ def test_node_without_a_primary_closes_resting_subscribers(server: TCPServer, cr
     assert sock.recv(1) == b""
 
 
-def test_resting_subscriber_is_closed_above_its_soft_limit(
+def test_idle_subscriber_over_its_soft_output_buffer_limit_is_disconnected(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     limits = {**server.service.settings.buffer_limits, "pubsub": BufferLimit(0, 1000, 60)}
@@ -255,7 +257,9 @@ def test_resting_subscriber_is_closed_above_its_soft_limit(
     eventually(lambda: not server.service.replies.backlogged, "its buffer is forgotten")
 
 
-def test_top_counts_a_resting_client_by_its_new_name(server: TCPServer, crowd: Crowd) -> None:
+def test_top_command_lists_a_renamed_idle_client_under_its_new_name(
+    server: TCPServer, crowd: Crowd
+) -> None:
     renamed, _ = crowd.connect("CLIENT SETNAME old"), crowd.connect("CLIENT SETNAME old")
     crowd.rest()
 
@@ -267,7 +271,9 @@ def test_top_counts_a_resting_client_by_its_new_name(server: TCPServer, crowd: C
     ]
 
 
-def test_node_forgets_a_client_that_has_left(server: TCPServer, crowd: Crowd) -> None:
+def test_node_keeps_no_record_of_a_disconnected_idle_client(
+    server: TCPServer, crowd: Crowd
+) -> None:
     sock = crowd.connect()
     crowd.rest()
 
@@ -280,7 +286,7 @@ def test_node_forgets_a_client_that_has_left(server: TCPServer, crowd: Crowd) ->
     assert not server.cron._timeouts._idle.take_older_than(float("inf"))
 
 
-def test_idle_queue_returns_only_the_older_clients_that_are_left() -> None:
+def test_idle_queue_returns_only_remaining_clients_older_than_the_cutoff() -> None:
     queue = IdleQueue()
     for client_id, at_s in (1, 30.0), (2, 10.0), (3, 10.0), (4, 20.0), (2, 40.0):
         queue.add(client_id, at_s)

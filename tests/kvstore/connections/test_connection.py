@@ -68,7 +68,7 @@ def connect(server: TCPServer) -> socket.socket:
     return socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
 
 
-def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
+def test_stopping_node_disconnects_a_client_that_is_still_in_its_tls_handshake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the node waits for it in vain, and its last write ends with UNKNOWN."""
@@ -91,7 +91,7 @@ def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
             assert client.recv(1) == b""
 
 
-def test_read_when_another_clients_write_hangs_in_the_disk_then_it_is_answered(
+def test_read_is_answered_while_another_clients_write_is_stuck_on_disk(
     server: TCPServer, node: PromptNode
 ) -> None:
     """When the disk goes on, the write is answered too, and its connection still works."""
@@ -108,7 +108,7 @@ def test_read_when_another_clients_write_hangs_in_the_disk_then_it_is_answered(
         assert b"NOT_FOUND" in writer.recv(1000)
 
 
-def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answered(
+def test_new_secondary_retries_a_read_once_it_learns_that_it_may_forward(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has just started, and does not know yet on which level the members have agreed."""
@@ -130,7 +130,7 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     assert asked == [False, True]
 
 
-def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_asked_to_wait(
+def test_node_awaiting_a_snapshot_replies_loading_to_a_non_cluster_client(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
@@ -149,7 +149,7 @@ def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_as
 
 
 @pytest.mark.parametrize("request_", ["FAILOVER", "MEMBER REMOVE node2"])
-def test_change_of_the_cluster_when_another_node_leads_then_clients_are_sent_there_at_once(
+def test_secondary_redirects_failover_and_member_remove_to_the_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
     """Also clients whose reads and writes this node serves: LOADING would let them ask here again."""
@@ -167,7 +167,7 @@ def test_change_of_the_cluster_when_another_node_leads_then_clients_are_sent_the
         assert answer["primary"] == {"node_id": "node2", "host": "h", "port": 1}
 
 
-def test_read_when_its_round_fails_then_it_is_tried_again_and_the_connection_goes_on(
+def test_read_is_retried_transparently_after_a_failed_read_barrier(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A majority may be late once. The client must not notice."""
@@ -197,7 +197,7 @@ class ElectedNode(PromptNode):
         return Member("a" * 16, "node1", "127.0.0.1", 1, 1, voter=True)
 
 
-def test_write_when_held_until_this_node_leads_then_its_timestamp_is_no_guess(
+def test_write_held_during_an_election_is_stamped_with_the_synchronized_clock(
     tmp_path: Path,
 ) -> None:
     """If the guess of a clock that is an hour ahead got into the log, all locks would expire."""
@@ -215,7 +215,7 @@ def ask(client: socket.socket, *requests: bytes) -> None:
     client.sendall(b"".join(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(k), k) for k in requests))
 
 
-def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
+def test_slow_pipeline_of_reads_yields_between_commands(
     clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand KEYS would hold the store for as long as a thousand times one."""
@@ -246,7 +246,7 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
             assert len(barriers) == expected
 
 
-def test_pipeline_of_reads_when_very_many_keys_are_due_then_one_timestamp_expires_them(
+def test_reading_many_expired_keys_adds_only_one_log_entry(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Once the log says what time it is, it has let go of all of them."""
@@ -263,7 +263,7 @@ def test_pipeline_of_reads_when_very_many_keys_are_due_then_one_timestamp_expire
     assert store.applied_index == len(keys) + 1
 
 
-def test_large_json_for_a_line_then_no_thread_that_others_need_takes_it_apart(
+def test_large_plain_text_reply_is_encoded_outside_the_event_loop(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For a few MiB that takes longer than a leader may be silent."""
@@ -286,7 +286,7 @@ def test_large_json_for_a_line_then_no_thread_that_others_need_takes_it_apart(
     assert threads == {10: "raft-loop", 1_000_000: "client-1"}
 
 
-def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_in_chunks(
+def test_huge_replies_to_a_short_write_pipeline_are_built_in_chunks(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A few KiB can ask for gigabytes, which must not be in memory at once."""
@@ -324,7 +324,7 @@ class Recorder(ReplySender):
 
 
 @pytest.mark.slow
-def test_pipeline_behind_a_write_that_hangs_then_the_replies_keep_their_order(
+def test_replies_keep_their_order_behind_a_write_that_is_stuck_on_disk(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Requests that arrive while a write hangs are read by another thread. They wait for their turn."""
@@ -346,7 +346,7 @@ def test_pipeline_behind_a_write_that_hangs_then_the_replies_keep_their_order(
         assert b"NOT_FOUND" in lines.readline()
 
 
-def test_disk_when_almost_full_then_deletions_alone_are_accepted(
+def test_node_with_an_almost_full_disk_refuses_writes_except_deletions(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Deletions free disk space. All other writes get a definite refusal."""
@@ -364,7 +364,7 @@ def test_disk_when_almost_full_then_deletions_alone_are_accepted(
         assert node.hangs.is_set()
 
 
-def test_connection_when_it_has_ended_then_its_memory_goes_with_it(
+def test_closed_connection_is_freed_without_the_garbage_collector(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Half a request, too. That must not wait for the garbage collector, which seldom runs when much
@@ -387,7 +387,7 @@ def test_connection_when_it_has_ended_then_its_memory_goes_with_it(
 
 
 @pytest.mark.slow
-def test_long_reply_when_no_thread_can_be_started_then_it_is_sent_whole(
+def test_large_reply_is_sent_completely_when_no_new_thread_can_start(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Under a task limit, each connection has only the thread that it got when it was accepted."""
@@ -402,7 +402,7 @@ def test_long_reply_when_no_thread_can_be_started_then_it_is_sent_whole(
         assert b"NOT_FOUND" in other.recv(1000)
 
 
-def test_client_when_its_host_is_gone_then_the_log_has_no_error(
+def test_unreachable_client_host_is_not_logged_as_an_error(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """This can happen to any client. A traceback would suggest a bug."""
@@ -419,7 +419,7 @@ def test_client_when_its_host_is_gone_then_the_log_has_no_error(
 
 
 @pytest.mark.slow
-def test_client_when_there_is_no_thread_for_it_then_it_gets_an_error(
+def test_new_client_gets_an_error_when_no_thread_can_start(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server goes on to accept others."""
@@ -438,7 +438,7 @@ def test_client_when_there_is_no_thread_for_it_then_it_gets_an_error(
 
 
 @pytest.mark.slow
-def test_clients_when_the_files_run_out_then_they_wait_and_are_served_in_the_end(
+def test_accept_backs_off_and_recovers_when_file_descriptors_run_out(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a free file, ``accept`` fails at once each time. So the server rests in between."""

@@ -50,7 +50,7 @@ def accepted_count(client: Connection) -> int:
 @EITHER_WAY
 @pytest.mark.parametrize("pause_s", [70, pytest.param(KEEPALIVE_S, marks=pytest.mark.exhaustive)])
 @simulated
-def test_worker_whose_machine_is_paused_gets_no_job_until_it_goes_on(way, pause_s) -> None:
+def test_blocked_client_on_a_paused_host_pops_nothing_until_the_host_resumes(way, pause_s) -> None:
     """In the longer pause, Linux' count of probes wraps around."""
     node, address, _ = serve(way)
     machine, jobs = add_machine("paused"), []
@@ -73,7 +73,7 @@ def test_worker_whose_machine_is_paused_gets_no_job_until_it_goes_on(way, pause_
 
 
 @simulated
-def test_worker_whose_host_stays_silent_is_closed_after_twice_tcp_keepalive() -> None:
+def test_blocked_client_on_a_dead_host_is_closed_after_twice_tcp_keepalive() -> None:
     node, address, _ = serve("node")
     assert node.call("CONFIG", "SET", "tcp-keepalive", 10) == "OK"
     machine = add_machine("dead")
@@ -103,7 +103,7 @@ def test_subscriber_that_is_behind_for_minutes_gets_every_message(way) -> None:
 
 
 @simulated
-def test_cache_that_does_not_read_its_reply_is_closed_like_any_client() -> None:
+def test_tracking_client_that_stops_reading_its_reply_is_disconnected() -> None:
     network.buffer_bytes = 64 << 10
     node, _, _ = serve("node")
     cache = node.connect()
@@ -115,7 +115,7 @@ def test_cache_that_does_not_read_its_reply_is_closed_like_any_client() -> None:
 
 
 @simulated
-def test_listen_queue_is_short_while_clients_time_out_in_it_and_then_long_again() -> None:
+def test_listen_backlog_shrinks_temporarily_during_a_storm_of_client_timeouts() -> None:
     node, address, _ = serve("node")
 
     def count_connections() -> int:
@@ -143,7 +143,7 @@ def test_listen_queue_is_short_while_clients_time_out_in_it_and_then_long_again(
 
 @pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
 @simulated
-def test_read_that_waits_for_its_turn_is_refused_if_its_client_has_timed_out(command) -> None:
+def test_queued_read_gets_busy_if_its_client_has_timed_out(command) -> None:
     _, address, _ = serve("node")
     clients = timed_out, patient = Connection(address), Connection(address)
     fits = FairQueue._fits_locked
@@ -161,7 +161,7 @@ def test_read_that_waits_for_its_turn_is_refused_if_its_client_has_timed_out(com
 
 
 @simulated
-def test_node_drops_handshakes_that_timed_out_in_its_queue_and_executes_all_else() -> None:
+def test_node_drops_abandoned_connections_that_sent_only_a_handshake() -> None:
     node, address, _ = serve("node")
     observer = node.connect()
     count = accepted_count(observer)
@@ -188,7 +188,7 @@ def test_node_drops_handshakes_that_timed_out_in_its_queue_and_executes_all_else
 
 
 @simulated
-def test_proxy_drops_a_write_that_timed_out_in_its_queue_but_not_one_that_was_only_sent() -> None:
+def test_proxy_drops_a_timed_out_write_but_executes_a_fire_and_forget_one() -> None:
     node, address, proxy = serve("proxy")
 
     proxy.freeze()
@@ -207,7 +207,7 @@ def test_proxy_drops_a_write_that_timed_out_in_its_queue_but_not_one_that_was_on
 
 @EITHER_WAY
 @simulated
-def test_closes_are_logged_at_a_bounded_rate(way) -> None:
+def test_log_lines_about_closed_clients_are_rate_limited(way) -> None:
     _, address, _ = serve(way)
 
     for pause_s in (*[0] * (BURST_LINES + 2), 11):
@@ -224,7 +224,7 @@ def test_closes_are_logged_at_a_bounded_rate(way) -> None:
 
 
 @simulated
-def test_password_that_was_just_used_stops_working_at_once_at_every_node() -> None:
+def test_revoked_password_stops_working_immediately_at_every_node() -> None:
     """The primary shares one read barrier among the logins of a tenth of a second."""
     cluster = Cluster.found()
 

@@ -87,7 +87,7 @@ def exchange(
 @pytest.mark.parametrize("in_session", [False, True], ids=["plain", "session"])
 @pytest.mark.parametrize("kind", REQUESTS)
 @pytest.mark.usefixtures("real_time")
-def test_connection_when_it_is_idle_then_keeps_nothing_of_its_requests(
+def test_idle_connection_holds_no_memory_from_earlier_requests(
     node: PromptNode, server: TCPServer, kind: str, in_session: bool
 ) -> None:
     """The event loop handles the shorter requests, and the client's thread the longer ones."""

@@ -50,7 +50,7 @@ def exchange(server: TCPServer, data: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("name", LARGE)
-def test_large_request_behind_auth_is_executed(guarded: TCPServer, name: str) -> None:
+def test_large_request_pipelined_after_auth_is_executed(guarded: TCPServer, name: str) -> None:
     assert exchange(guarded, AUTH + LARGE[name] + b"EXISTS k\r\n") == b"+OK\r\n+OK\r\n:1\r\n"
 
 
@@ -65,14 +65,16 @@ def test_large_request_behind_auth_is_executed(guarded: TCPServer, name: str) ->
     ],
     ids=["hello", "after a refusal", "after multi", "after reset", "with a handshake"],
 )
-def test_large_request_behind_any_successful_login_is_executed(
+def test_large_request_pipelined_after_any_successful_login_is_executed(
     guarded: TCPServer, node: PromptNode, before: bytes
 ) -> None:
     assert exchange(guarded, before + SET).endswith(b"\r\n+OK\r\n")
     assert read_one(node.store, [b"GET", b"k"], 0) == VALUE
 
 
-def test_large_line_behind_auth_is_executed(guarded: TCPServer, node: PromptNode) -> None:
+def test_large_plain_text_request_pipelined_after_auth_is_executed(
+    guarded: TCPServer, node: PromptNode
+) -> None:
     replies = exchange(guarded, b"AUTH pw\nSET k %b\n" % VALUE).splitlines()
 
     assert [json.loads(reply)["status"] for reply in replies] == ["OK", "OK"]
@@ -95,7 +97,7 @@ def test_large_request_without_a_successful_login_is_refused(
     assert others == [TOO_LARGE]
 
 
-def test_reset_brings_the_limit_back(guarded: TCPServer) -> None:
+def test_reset_restores_the_size_limit_for_unauthenticated_requests(guarded: TCPServer) -> None:
     with socket.create_connection(guarded.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         replies = sock.makefile("rb")
         sock.sendall(AUTH + encode_request([b"RESET"]))
@@ -108,7 +110,9 @@ def test_reset_brings_the_limit_back(guarded: TCPServer) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_accepted", [True, False])
 @pytest.mark.parametrize("name", LARGE)
-def test_result_does_not_depend_on_where_the_network_cuts(name: str, is_accepted: bool) -> None:
+def test_unauthenticated_size_limit_does_not_depend_on_packet_boundaries(
+    name: str, is_accepted: bool
+) -> None:
     data = AUTH + LARGE[name]
     for cut in (*range(1, len(AUTH) + 30), 10_000, UNAUTHENTICATED_BYTES_MAX + 100, len(data) - 1):
         parser, items = RequestParser(1 << 20), []

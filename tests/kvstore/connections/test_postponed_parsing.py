@@ -62,7 +62,7 @@ def counted(count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("value", [b"v", 5000 * b"v"], ids=["short", "long value"])
-def test_lone_request_is_answered_before_most_pipelines_are_parsed(
+def test_single_request_is_answered_before_most_concurrent_pipelines_are_parsed(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
     *pipelines, lone = clients
@@ -85,7 +85,7 @@ def test_lone_request_is_answered_before_most_pipelines_are_parsed(
     assert sum(events[: events.index(0)]) < PIPELINES * DEPTH / 2
 
 
-def test_lone_pipeline_is_never_postponed(
+def test_parsing_of_a_pipeline_is_not_postponed_without_competing_clients(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server.reader, "postpone", postpone := Mock(wraps=server.reader.postpone))
@@ -98,7 +98,7 @@ def test_lone_pipeline_is_never_postponed(
     assert not postpone.called
 
 
-def test_postponed_input_precedes_what_its_client_sends_next(
+def test_postponed_parsing_keeps_a_clients_requests_in_order(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each input ends in the middle of a command, and the client has closed its side after the last."""
@@ -112,7 +112,7 @@ def test_postponed_input_precedes_what_its_client_sends_next(
     assert all(read_lines(sock, 3 * DEPTH + 1) == [*counted(3 * DEPTH), b""] for sock in clients)
 
 
-def test_input_behind_a_request_in_flight_is_parsed_by_the_clients_thread(
+def test_pipeline_behind_an_in_flight_write_is_parsed_by_the_client_thread(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sock, gate = clients[0], server.service.scripts.gate

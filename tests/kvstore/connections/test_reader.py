@@ -118,7 +118,7 @@ CONVERSATIONS = {
 @pytest.mark.parametrize("name", CONVERSATIONS)
 @pytest.mark.parametrize("is_pipelined", [False, True])
 @pytest.mark.slow
-def test_commands_that_cannot_block_then_the_client_thread_sleeps_on(
+def test_non_blocking_commands_do_not_wake_the_client_thread(
     server: TCPServer, wakeups: list[str], name: str, is_pipelined: bool
 ) -> None:
     expected = CONVERSATIONS[name]
@@ -139,7 +139,7 @@ def test_commands_that_cannot_block_then_the_client_thread_sleeps_on(
     assert not wakeups
 
 
-def test_hello_with_login_and_quit_then_the_client_thread_sleeps_on(
+def test_hello_auth_and_quit_do_not_wake_the_client_thread(
     server: TCPServer, sock: socket.socket, wakeups: list[str]
 ) -> None:
     hello, done = ask(sock, "HELLO 3 AUTH default any SETNAME web", "QUIT")
@@ -150,7 +150,7 @@ def test_hello_with_login_and_quit_then_the_client_thread_sleeps_on(
 
 
 @pytest.mark.parametrize("command", ["INFO server", "CLIENT LIST", "WAIT 0 0", "KEYS *"])
-def test_command_that_may_block_then_its_thread_runs_it_and_the_rest(
+def test_command_that_may_block_hands_its_pipeline_to_the_client_thread(
     sock: socket.socket, wakeups: list[str], command: str
 ) -> None:
     replies = ask(sock, "PING", command, "ECHO end")
@@ -158,7 +158,7 @@ def test_command_that_may_block_then_its_thread_runs_it_and_the_rest(
     assert (replies[0], replies[2], len(wakeups)) == ("PONG", b"end", 1)
 
 
-def test_on_loop_flag_then_only_local_commands_have_it() -> None:
+def test_only_node_local_commands_are_flagged_to_run_on_the_event_loop() -> None:
     flagged = [spec for spec in registry.TABLE if "on_loop" in spec.flags]
 
     assert flagged
@@ -168,7 +168,7 @@ def test_on_loop_flag_then_only_local_commands_have_it() -> None:
 
 
 @pytest.mark.parametrize(("size", "count"), [(300_000, 0), (STEP_ITEM_BYTES_MAX + 1, 1)])
-def test_large_value_then_the_event_loop_reads_it_up_to_a_limit(
+def test_event_loop_hands_only_oversized_values_to_the_client_thread(
     sock: socket.socket, wakeups: list[str], size: int, count: int
 ) -> None:
     value = b"\r\n" * (size // 2) + b"x"
@@ -178,7 +178,7 @@ def test_large_value_then_the_event_loop_reads_it_up_to_a_limit(
     assert ask(sock, "GET k") == [value]
 
 
-def test_partial_request_when_the_client_stalls_then_it_is_disconnected(
+def test_client_that_stalls_mid_request_is_disconnected(
     server: TCPServer, sock: socket.socket, wakeups: list[str], clock: SteppedClock
 ) -> None:
     with connect(server) as idle:
@@ -193,7 +193,7 @@ def test_partial_request_when_the_client_stalls_then_it_is_disconnected(
     assert not wakeups
 
 
-def test_store_lock_when_another_thread_holds_it_then_the_event_loop_goes_on(
+def test_event_loop_keeps_serving_while_another_thread_holds_the_store_lock(
     clock: SteppedClock, server: TCPServer, sock: socket.socket
 ) -> None:
     """Connecting, logging in and unwatching all need something of the store."""
@@ -206,7 +206,7 @@ def test_store_lock_when_another_thread_holds_it_then_the_event_loop_goes_on(
     assert not server.service.store.databases[0].watches
 
 
-def test_read_when_the_store_stays_locked_then_its_thread_takes_over(
+def test_read_moves_to_the_client_thread_if_the_store_stays_locked(
     clock: SteppedClock, server: TCPServer, sock: socket.socket, wakeups: list[str]
 ) -> None:
     with server.service.machine.lock:
@@ -218,7 +218,7 @@ def test_read_when_the_store_stays_locked_then_its_thread_takes_over(
     assert len(wakeups) == 1
 
 
-def test_login_when_the_primary_does_not_answer_then_it_goes_on_without_it(
+def test_auth_completes_after_a_timeout_if_the_primary_does_not_answer(
     clock: SteppedClock,
     sock: socket.socket,
     node: PromptNode,
@@ -240,7 +240,7 @@ def test_login_when_the_primary_does_not_answer_then_it_goes_on_without_it(
     assert not wakeups
 
 
-def test_login_when_throttled_then_its_thread_waits_and_the_event_loop_does_not(
+def test_throttled_auth_waits_on_the_client_thread_not_on_the_event_loop(
     sock: socket.socket, wakeups: list[str]
 ) -> None:
     ask(sock, "ACL SETUSER ann on >secret +@all")
@@ -252,7 +252,7 @@ def test_login_when_throttled_then_its_thread_waits_and_the_event_loop_does_not(
     assert len(wakeups) == 1
 
 
-def test_publish_when_there_is_no_primary_then_its_thread_waits_for_one(
+def test_publish_waits_for_a_primary_on_the_client_thread(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waiters: list[str] = []
@@ -273,7 +273,7 @@ def test_publish_when_there_is_no_primary_then_its_thread_waits_for_one(
 @pytest.mark.parametrize(
     "error", [NoLeaderError(), NotLeaderError(Member("n", "node2", "h", 1, 2, voter=True))]
 )
-def test_pipeline_when_a_batch_finds_no_primary_then_the_later_writes_are_refused_too(
+def test_pipeline_refuses_later_writes_after_one_found_no_primary(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """A client's commands execute in order. The next pipeline starts afresh.
@@ -295,7 +295,7 @@ def test_pipeline_when_a_batch_finds_no_primary_then_the_later_writes_are_refuse
     assert ask(sock, "EXISTS a b", "SELECT 0", "SET b 2") == [0, "OK", "OK"]
 
 
-def test_pipeline_when_a_stall_of_the_log_ends_within_it_then_the_later_writes_are_refused_too(
+def test_pipeline_refuses_later_writes_even_if_the_node_catches_up_midway(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.refusals = 2  # of the event loop, and of the client's thread
@@ -308,7 +308,7 @@ def test_pipeline_when_a_stall_of_the_log_ends_within_it_then_the_later_writes_a
 
 
 @pytest.mark.parametrize("change", [["SET k 1"], ["SET k 1", "DEL k"]])
-def test_exec_when_the_watched_key_changes_while_it_catches_up_then_nothing_runs(
+def test_exec_aborts_if_a_watched_key_changes_while_the_node_catches_up(
     server: TCPServer,
     sock: socket.socket,
     node: PromptNode,
@@ -330,7 +330,7 @@ def test_exec_when_the_watched_key_changes_while_it_catches_up_then_nothing_runs
     assert ask(sock, "EXISTS other") == [0]
 
 
-def test_exec_when_the_batch_is_refused_then_its_thread_runs_the_transaction_once(
+def test_exec_runs_exactly_once_after_its_first_proposal_is_refused(
     sock: socket.socket, node: PromptNode, wakeups: list[str]
 ) -> None:
     ask(sock, "MULTI", "INCR n")
@@ -359,7 +359,7 @@ LARGE_READS = {
 @pytest.mark.parametrize("name", LARGE_READS)
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.slow
-def test_brief_read_when_it_is_large_then_its_thread_does_the_work(
+def test_large_scan_or_range_read_runs_on_the_client_thread(
     sock: socket.socket, node: PromptNode, wakeups: list[str], name: str, in_transaction: bool
 ) -> None:
     fill, repeats, read = LARGE_READS[name]
@@ -378,7 +378,7 @@ def test_brief_read_when_it_is_large_then_its_thread_does_the_work(
     assert len(wakeups) == 1
 
 
-def test_publishes_of_one_iteration_then_a_subscriber_gets_them_in_one_push_before_the_replies(
+def test_pipelined_publishes_reach_a_subscriber_in_one_push(
     server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     subscriber = RawClient(server)
@@ -393,7 +393,7 @@ def test_publishes_of_one_iteration_then_a_subscriber_gets_them_in_one_push_befo
     subscriber.expect("*3 $7 message $1 a $1 1 *3 $7 message $1 b $1 2 *3 $7 message $1 a $1 3")
 
 
-def test_flush_when_it_took_long_then_the_next_one_waits_unless_it_had_one_message(
+def test_pubsub_delays_the_next_flush_after_a_slow_flush_of_several_messages(
     server: TCPServer,
 ) -> None:
     """A lone publisher waits for each reply, so no second message would join its next one."""
@@ -413,7 +413,7 @@ def test_flush_when_it_took_long_then_the_next_one_waits_unless_it_had_one_messa
     feeds.step.timer.reschedule.assert_called_once_with(pytest.approx(now_s[0] + 0.002))
 
 
-def test_connections_when_threads_are_idle_then_the_event_loop_accepts_them(
+def test_event_loop_accepts_connections_while_a_client_thread_is_idle(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     accepted: list[tuple[str, bool]] = []
@@ -432,7 +432,7 @@ def test_connections_when_threads_are_idle_then_the_event_loop_accepts_them(
     eventually(connect_twice, "the event loop accepts")
 
 
-def test_short_connections_then_they_share_a_thread(server: TCPServer) -> None:
+def test_consecutive_short_connections_reuse_one_thread(server: TCPServer) -> None:
     def client_threads() -> set[threading.Thread]:
         return {each for each in threading.enumerate() if each.name.startswith("client-")}
 
@@ -445,7 +445,7 @@ def test_short_connections_then_they_share_a_thread(server: TCPServer) -> None:
     assert len(seen) == 1
 
 
-def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_the_end() -> None:
+def test_pooled_client_thread_exits_after_a_long_idle_time_or_pool_shutdown() -> None:
     now_s = [0.0]
     loop = ManualLoop(Clock(lambda: now_s[0]))
     pool = ClientThreadPool(loop, Pacer(loop))
@@ -465,7 +465,7 @@ def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_th
         assert not each.thread.is_alive()
 
 
-def test_client_thread_when_a_task_fails_then_it_runs_the_next_one() -> None:
+def test_client_thread_runs_the_next_task_after_one_raises() -> None:
     """A task that closes a connection has put the thread back into the pool by then."""
     thread, has_run = ClientThread("client-1", ThreadStarter()), threading.Event()
 
@@ -486,7 +486,7 @@ def _connection_after_a_long_silence(
     return found
 
 
-def test_request_after_a_long_silence_when_cron_runs_during_its_parsing_then_it_is_answered(
+def test_request_being_parsed_after_a_long_silence_is_not_mistaken_for_a_stall(
     clock: SteppedClock, server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For that moment, the parser has a partial request."""
@@ -502,7 +502,7 @@ def test_request_after_a_long_silence_when_cron_runs_during_its_parsing_then_it_
     assert ask(sock, [b"SET", b"k", b"\r\n" * 100_000]) == ["OK"]
 
 
-def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
+def test_idle_timeout_does_not_close_a_client_in_the_middle_of_a_request(
     clock: SteppedClock, server: TCPServer, sock: socket.socket
 ) -> None:
     found = _connection_after_a_long_silence(clock, server, sock)
@@ -518,7 +518,7 @@ def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
     assert sock.recv(100) == b"+OK\r\n"
 
 
-def test_exec_when_an_earlier_pipeline_found_no_primary_then_it_publishes_all_the_same(
+def test_exec_still_publishes_after_an_earlier_pipeline_found_no_primary(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A refusal ends with its pipeline. Otherwise only half of the transaction would run."""

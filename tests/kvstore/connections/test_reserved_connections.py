@@ -89,7 +89,7 @@ def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("transport", ["tcp", "unix", pytest.param("tls", marks=pytest.mark.slow)])
-def test_operator_sees_what_is_wrong_and_ends_it_but_an_application_is_refused(
+def test_node_at_maxclients_serves_admin_commands_but_refuses_data_commands(
     full: FullNode, tmp_path: Path, transport: str, protocol: int
 ) -> None:
     options = {"password": "pw", "protocol": protocol, "db": 1, "client_name": "ops", "retry": None}
@@ -113,7 +113,7 @@ def test_operator_sees_what_is_wrong_and_ends_it_but_an_application_is_refused(
         assert client.get("k") is None
 
 
-def test_operator_who_raises_the_limit_goes_on_as_a_regular_client(full: FullNode) -> None:
+def test_reserved_connection_becomes_a_regular_one_after_raising_maxclients(full: FullNode) -> None:
     operator = full.connect()
 
     operator.send("AUTH pw", f"CONFIG SET maxclients {LIMIT + 1}", "SET k v")
@@ -123,7 +123,7 @@ def test_operator_who_raises_the_limit_goes_on_as_a_regular_client(full: FullNod
     assert full.log_in().ask("GET k") == REFUSAL
 
 
-def test_line_protocol_has_the_same_reserve(full: FullNode) -> None:
+def test_plain_text_admin_commands_work_at_maxclients(full: FullNode) -> None:
     wire = full.connect()
 
     wire.sock.sendall(b"AUTH pw\nCLUSTER\nSET k v\nSTATUS\n")
@@ -141,7 +141,7 @@ def test_line_protocol_has_the_same_reserve(full: FullNode) -> None:
     ],
 )
 @pytest.mark.slow
-def test_other_command_is_refused_and_nothing_after_it_runs(full: FullNode, line: str) -> None:
+def test_non_admin_command_closes_a_connection_beyond_maxclients(full: FullNode, line: str) -> None:
     wire = full.log_in()
 
     wire.send(line, "CONFIG SET maxclients 99")
@@ -152,7 +152,7 @@ def test_other_command_is_refused_and_nothing_after_it_runs(full: FullNode, line
     assert full.server.service.statistics.refusals_count == 1
 
 
-def test_administration_is_refused_without_a_login_or_the_permission(full: FullNode) -> None:
+def test_admin_command_beyond_maxclients_requires_login_and_permission(full: FullNode) -> None:
     assert full.application[0].ask("ACL SETUSER app on >x ~* +@all -@admin") == b"+OK\r\n"
     guesser = full.connect()
 
@@ -161,7 +161,9 @@ def test_administration_is_refused_without_a_login_or_the_permission(full: FullN
     assert full.log_in("app x").ask("CLIENT UNPAUSE") == REFUSAL
 
 
-def test_command_that_a_pause_would_hold_does_not_keep_a_reserved_slot(full: FullNode) -> None:
+def test_command_beyond_maxclients_is_refused_if_client_pause_would_block_it(
+    full: FullNode,
+) -> None:
     assert full.application[0].ask("CLIENT PAUSE 100000 ALL") == b"+OK\r\n"
     full.application[1].send("INCR n")
 
@@ -171,7 +173,7 @@ def test_command_that_a_pause_would_hold_does_not_keep_a_reserved_slot(full: Ful
 
 
 @pytest.mark.parametrize("speaks_tls", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_client_that_sends_nothing_is_refused(
+def test_silent_connection_beyond_maxclients_is_refused(
     full: FullNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, speaks_tls: bool
 ) -> None:
     if speaks_tls:
@@ -192,7 +194,7 @@ def test_client_that_sends_nothing_is_refused(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sent", [(), ("AUTH pw",), ("AUTH pw", "ROLE")], ids=len)
-def test_idle_connections_give_way_to_new_ones_and_stay_few(
+def test_new_connection_beyond_maxclients_evicts_an_idle_reserved_one(
     full: FullNode, sent: tuple[str, ...]
 ) -> None:
     idle = []
@@ -207,7 +209,7 @@ def test_idle_connections_give_way_to_new_ones_and_stay_few(
     assert all(each.ask("PING") == b"+PONG\r\n" for each in full.application)
 
 
-def test_operator_outlasts_connections_that_only_log_in(full: FullNode) -> None:
+def test_admin_connection_beyond_maxclients_is_not_evicted_by_mere_logins(full: FullNode) -> None:
     operator = full.log_in()
     operator.ask("STATUS")
 
@@ -217,7 +219,9 @@ def test_operator_outlasts_connections_that_only_log_in(full: FullNode) -> None:
     assert operator.ask("CLIENT UNPAUSE") == b"+OK\r\n"
 
 
-def test_operator_gets_in_when_the_limit_is_lowered_below_the_clients(full: FullNode) -> None:
+def test_admin_can_connect_after_maxclients_is_lowered_below_the_client_count(
+    full: FullNode,
+) -> None:
     service = full.server.service
     service.apply_settings(replace(service.settings, max_clients=1))
 
@@ -225,7 +229,7 @@ def test_operator_gets_in_when_the_limit_is_lowered_below_the_clients(full: Full
 
 
 @pytest.mark.cluster
-def test_tools_end_a_pause_while_a_pool_keeps_opening_connections() -> None:
+def test_redis_cli_can_unpause_a_node_while_a_pool_exhausts_maxclients() -> None:
     """Each held request makes the pool open another one."""
     if shutil.which("redis-cli") is None:
         pytest.skip("redis-cli is not installed")

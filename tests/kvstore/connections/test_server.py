@@ -87,7 +87,7 @@ def _as_resp(argv: Sequence[str]) -> bytes:
     return b"*%d\r\n%s" % (len(argv), args)
 
 
-def test_line_when_the_client_ends_without_a_newline_then_it_changes_nothing(
+def test_server_does_not_execute_an_unterminated_write_at_eof(
     single: Cluster,
 ) -> None:
     """It may be cut. ``printf 'GET x' | nc -N`` gets its answer all the same."""
@@ -104,7 +104,7 @@ def test_line_when_the_client_ends_without_a_newline_then_it_changes_nothing(
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_redis_py_when_it_asks_about_the_server_then_it_understands_the_answers(
+def test_redis_py_parses_the_replies_to_info_config_command_client_and_role(
     single: Cluster, protocol: int
 ) -> None:
     """INFO, CONFIG GET, COMMAND, CLIENT and ROLE, as monitoring and tools read them."""
@@ -130,7 +130,7 @@ AS_THINGS_ARE: Final = re.compile(
 )
 
 
-def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong(
+def test_every_command_syntax_shown_by_help_is_accepted_in_both_protocols(
     single: Cluster,
 ) -> None:
     """Each command and each option that HELP teaches on a connection works on that connection."""
@@ -163,7 +163,7 @@ def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wro
                 )
 
 
-def test_start_when_the_host_is_of_ipv6_then_clients_and_peers_reach_it(start: Start) -> None:
+def test_node_bound_to_an_ipv6_address_accepts_clients_and_peers(start: Start) -> None:
     """The settings accept such a host, so it has to work."""
     (port,) = find_free_ports(1)
     start("--host=::1", f"--join=[::1]:{port}", port=port).await_output("serving")
@@ -178,7 +178,7 @@ def _tool(name: str) -> str:
     return path
 
 
-def test_redis_benchmark_when_run_then_it_measures(single: Cluster) -> None:
+def test_redis_benchmark_runs_without_errors(single: Cluster) -> None:
     """It asks CONFIG GET first, and stops at any error reply."""
     _, port = single.address("node1")
     command = [_tool("redis-benchmark"), "-p", str(port), "-q", "-n", "500", "-c", "5"]
@@ -196,7 +196,7 @@ def test_redis_benchmark_when_run_then_it_measures(single: Cluster) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_when_it_asks_to_stop_then_the_server_exits_cleanly_and_keeps_its_data(
+def test_sigterm_and_sigint_stop_the_server_cleanly_without_data_loss(
     start: Start, number: signal.Signals
 ) -> None:
     """The exit status is 0, and the next start has all acknowledged writes."""
@@ -214,7 +214,7 @@ def test_signal_when_it_asks_to_stop_then_the_server_exits_cleanly_and_keeps_its
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_when_the_server_waits_for_a_cluster_then_it_exits_cleanly_too(
+def test_sigterm_and_sigint_cleanly_stop_a_server_waiting_to_join(
     start: Start, number: signal.Signals
 ) -> None:
     """Until then it says what it waits for."""
@@ -237,7 +237,7 @@ def members_at(port: int) -> dict[str, int]:
     return {}
 
 
-def test_address_when_the_primarys_changed_then_the_cluster_knows_the_new_one(start: Start) -> None:
+def test_primary_restarted_on_a_new_port_updates_its_membership_address(start: Start) -> None:
     """The others would only redirect it to its old address, so the primary changes it by itself."""
     old = start()
     old.serves()
@@ -249,7 +249,7 @@ def test_address_when_the_primarys_changed_then_the_cluster_knows_the_new_one(st
     assert ask((host, port), "GET k")["value"] == 1
 
 
-def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start: Start) -> None:
+def test_node_reports_its_advertised_ports_instead_of_the_bound_ones(start: Start) -> None:
     """Clients and other nodes get the addresses where they can reach the node."""
     port, peer_port = find_free_ports(2)
     node = start(
@@ -264,7 +264,7 @@ def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start:
     assert ask(node.address, "STATUS")["port"] == port
 
 
-def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: Start) -> None:
+def test_cluster_reforms_through_join_addresses_after_all_ports_change(start: Start) -> None:
     """No address in their logs is right any more, but --join has the new ones."""
     ports = find_free_ports(6)
     for after in (ports[:3], ports[3:]):
@@ -298,7 +298,7 @@ def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: St
         ),
     ],
 )
-def test_settings_when_wrong_then_the_server_says_which_exits_with_2_and_enters_no_cluster(
+def test_server_with_an_invalid_setting_exits_with_2_before_bootstrapping(
     start: Start, wrong: str, message: str
 ) -> None:
     """A member that can't start would count for the majority."""
@@ -310,9 +310,7 @@ def test_settings_when_wrong_then_the_server_says_which_exits_with_2_and_enters_
     assert "Traceback" not in node.output
 
 
-def test_data_directory_when_it_is_a_file_then_the_server_says_so(
-    start: Start, tmp_path: Path
-) -> None:
+def test_server_rejects_a_data_directory_that_is_a_file(start: Start, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
 
     node = start("--data-dir=file")
@@ -321,7 +319,7 @@ def test_data_directory_when_it_is_a_file_then_the_server_says_so(
     assert "--data-dir: file is not a directory" in node.output
 
 
-def test_data_directory_when_it_is_another_nodes_then_the_server_exits_with_78(
+def test_server_exits_with_78_on_another_nodes_data_directory(
     start: Start,
 ) -> None:
     """A member's log and votes belong to that member alone."""
@@ -335,7 +333,7 @@ def test_data_directory_when_it_is_another_nodes_then_the_server_exits_with_78(
     assert "belongs to node1, not to node7" in node.output
 
 
-def test_data_directory_when_a_restore_was_interrupted_then_the_server_names_the_next_command(
+def test_server_prints_the_recovery_command_after_an_interrupted_restore(
     start: Start, tmp_path: Path
 ) -> None:
     """Its data may be that of the old cluster, while another node has the restored data."""
@@ -347,7 +345,7 @@ def test_data_directory_when_a_restore_was_interrupted_then_the_server_names_the
     assert f"cluster_manager.py start --data-dir {tmp_path}\n" in node.output
 
 
-def test_log_when_damaged_then_the_server_names_the_file_and_exits_with_78(start: Start) -> None:
+def test_server_exits_with_78_naming_the_corrupt_log_segment(start: Start) -> None:
     """A node never serves from a log that is known to be wrong. A person has to look."""
     first = start()
     first.serves()
@@ -366,7 +364,7 @@ def test_log_when_damaged_then_the_server_names_the_file_and_exits_with_78(start
     assert "Traceback" not in node.output
 
 
-def test_files_when_the_system_allows_few_then_fewer_clients_are_taken(start: Start) -> None:
+def test_low_file_descriptor_limit_reduces_maxclients(start: Start) -> None:
     """The node needs files for its log. If clients took the last one, it would exit."""
     node = start(through=("sh", "-c", 'ulimit -n 268 && exec "$@"', "sh"))
 
@@ -378,7 +376,7 @@ def test_files_when_the_system_allows_few_then_fewer_clients_are_taken(start: St
 # ---- Limits ------------------------------------------------------------------------------------
 
 
-def test_max_clients_when_reached_then_the_next_is_refused_and_others_continue() -> None:
+def test_maxclients_refuses_a_new_client_without_affecting_existing_ones() -> None:
     """The error is that of Redis. A freed connection slot goes to the next client."""
     with Cluster(*SHORT_TIMERS, "--max-clients", "5", nodes=1) as cluster:
         address = cluster.address("node1")
@@ -406,7 +404,7 @@ def _welcome(address: tuple[str, int]) -> RespConnection | None:
 
 
 @pytest.mark.parametrize("size_bytes", [REQUEST_BYTES_MAX + 1, 40 * REQUEST_BYTES_MAX])
-def test_request_when_too_large_then_the_client_library_reports_that(
+def test_client_library_reports_the_size_error_for_an_oversized_request(
     single: Cluster, size_bytes: int
 ) -> None:
     """The node closes while the client still sends. The client must look for the reason, and not
@@ -451,7 +449,7 @@ class Baseline:
         assert grown_bytes < GROWTH_BYTES_MAX, f"grew by {grown_bytes} bytes"
 
 
-def test_close_when_the_client_has_reset_the_connection_then_no_error() -> None:
+def test_lingering_close_tolerates_a_connection_reset() -> None:
     """A client may send nonsense and go away before it gets the error (found by fuzzing)."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         client = socket.create_connection(listening.getsockname())
@@ -465,7 +463,7 @@ def test_close_when_the_client_has_reset_the_connection_then_no_error() -> None:
         lingering_close(served)
 
 
-def test_connection_when_dropped_at_any_byte_then_nothing_of_it_stays(single: Cluster) -> None:
+def test_connection_dropped_mid_request_executes_only_complete_requests(single: Cluster) -> None:
     """Half a request is not done. A whole one is."""
     address = single.address("node1")
     baseline = Baseline(single)
@@ -484,7 +482,7 @@ def test_connection_when_dropped_at_any_byte_then_nothing_of_it_stays(single: Cl
     baseline.check()
 
 
-def test_wait_when_its_client_has_gone_then_nothing_waits_for_it(single: Cluster) -> None:
+def test_wait_command_of_a_disconnected_client_leaks_no_thread(single: Cluster) -> None:
     """Else the threads of clients that ask and go would gather for an hour (found by fuzzing)."""
     address = single.address("node1")
     baseline = Baseline(single)
@@ -498,7 +496,7 @@ def test_wait_when_its_client_has_gone_then_nothing_waits_for_it(single: Cluster
     baseline.check()
 
 
-def test_slow_senders_when_many_then_others_are_served(single: Cluster) -> None:
+def test_many_slow_senders_do_not_block_other_clients(single: Cluster) -> None:
     """A connection that says next to nothing costs one thread, and costs other clients nothing."""
     address = single.address("node1")
     baseline = Baseline(single)
@@ -513,7 +511,7 @@ def test_slow_senders_when_many_then_others_are_served(single: Cluster) -> None:
     baseline.check()
 
 
-def test_replies_when_nobody_reads_them_then_they_are_not_made(single: Cluster) -> None:
+def test_client_that_reads_no_replies_cannot_exhaust_server_memory(single: Cluster) -> None:
     """A short pipeline can ask for gigabytes. Replies are made only as fast as they are read (G8)."""
     count, size = 2000, 500_000
     with single.resp("node1") as connection:
@@ -534,7 +532,7 @@ def test_replies_when_nobody_reads_them_then_they_are_not_made(single: Cluster) 
     single.ask("node1", "DELETE big")
 
 
-def test_connections_when_many_come_and_go_then_nothing_is_left_of_them(single: Cluster) -> None:
+def test_short_lived_connections_leak_no_threads_or_file_descriptors(single: Cluster) -> None:
     """No thread, no descriptor, and no line in CLIENT LIST stays."""
     baseline = Baseline(single)
     address = single.address("node1")
@@ -551,9 +549,7 @@ def test_connections_when_many_come_and_go_then_nothing_is_left_of_them(single: 
         eventually(lambda: len(client.client_list()) == 1, "only the client that asks is listed")
 
 
-def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_names_the_primary() -> (
-    None
-):
+def test_removed_node_confirms_its_removal_with_a_primary_it_never_knew() -> None:
     """Only a primary's answer counts, and it may have joined after this node's last membership."""
     members = [{"member_id": "00000000000000bb"}, {"member_id": "00000000000000cc"}]
     primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}
@@ -586,7 +582,7 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
         (None, ": no node of its cluster answers"),
     ],
 )
-def test_moved_node_says_why_its_address_is_not_known_yet(
+def test_node_with_a_new_address_explains_why_it_is_not_registered_yet(
     answer: dict[str, str] | None, message: str
 ) -> None:
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
@@ -606,7 +602,7 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
     assert watch._report_address(Mock()).endswith(message)
 
 
-def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_after_a_while(
+def test_new_node_raises_the_no_contact_alarm_only_after_a_grace_period(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""

@@ -46,7 +46,7 @@ def fill(sock: socket.socket) -> int:
 
 
 @pytest.mark.parametrize("ending", ["close", "reset", "half-close", "the node's shutdown"])
-def test_reply_that_was_read_is_not_lost_although_its_acknowledgment_is_late(
+def test_reply_read_by_the_client_counts_as_delivered_despite_a_delayed_tcp_ack(
     pair: Pair, ending: str
 ) -> None:
     sock, client = pair
@@ -66,7 +66,9 @@ def test_reply_that_was_read_is_not_lost_although_its_acknowledgment_is_late(
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_reply_that_was_read_is_not_lost_with_the_later_ones(pair: Pair, *, closes: bool) -> None:
+def test_reply_read_by_the_client_counts_as_delivered_if_later_ones_are_unread(
+    pair: Pair, *, closes: bool
+) -> None:
     sock, client = pair
     sock.sendall(b"reply")
     later_bytes = fill(sock)
@@ -77,7 +79,7 @@ def test_reply_that_was_read_is_not_lost_with_the_later_ones(pair: Pair, *, clos
     assert not is_lost(sock, later_bytes)
 
 
-def test_reply_to_a_client_that_has_closed_is_lost(pair: Pair) -> None:
+def test_reply_to_a_disconnected_client_counts_as_lost(pair: Pair) -> None:
     sock, client = pair
     client.close()
     assert sock.recv(1) == b""
@@ -88,7 +90,7 @@ def test_reply_to_a_client_that_has_closed_is_lost(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_reply_whose_end_has_not_left_is_lost(
+def test_reply_still_partly_in_the_send_buffer_counts_as_lost(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, *, closes: bool
 ) -> None:
     """After a reset, or when the client's host takes no more."""

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_primary_when_stopped_then_says_so_and_its_clients_lose_nothing():
+def test_clients_lose_no_write_when_the_primary_gets_sigterm():
     cluster = Cluster.found(*SHORT_TIMERS)
     with ExitStack() as stack:
         primary, is_over = cluster.primary(), threading.Event()

@@ -81,7 +81,9 @@ def await_handshakes(server: TCPServer, count: int) -> None:
 
 
 @pytest.mark.parametrize("speaks_tls", [False, True])
-def test_reconnection_wakes_no_thread_and_reads_no_file(server, files, speaks_tls, monkeypatch):
+def test_client_handshake_and_login_need_no_client_thread_or_file_read(
+    server, files, speaks_tls, monkeypatch
+):
     context, slow = Certificates(files).client_context(), []
     if not speaks_tls:
         server.service.certificates = None
@@ -98,7 +100,7 @@ def test_reconnection_wakes_no_thread_and_reads_no_file(server, files, speaks_tl
     assert not slow
 
 
-def test_request_that_comes_with_the_end_of_the_handshake_wakes_no_thread(
+def test_request_arriving_with_the_end_of_the_tls_handshake_wakes_no_thread(
     server, files, monkeypatch
 ):
     with monkeypatch.context() as patch:
@@ -113,7 +115,7 @@ def test_request_that_comes_with_the_end_of_the_handshake_wakes_no_thread(
             assert sock.recv(100) == b"+OK\r\n"
 
 
-def test_session_is_resumed_until_the_files_change(server, files, tmp_path):
+def test_tls_session_can_be_resumed_until_the_certificates_change(server, files, tmp_path):
     context = Certificates(files).client_context()
 
     def connect(session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
@@ -131,7 +133,9 @@ def test_session_is_resumed_until_the_files_change(server, files, tmp_path):
         connect(session)
 
 
-def test_handshake_when_its_client_has_left_then_it_does_not_begin(server, files, monkeypatch):
+def test_tls_handshake_is_skipped_for_a_client_that_already_disconnected(
+    server, files, monkeypatch
+):
     hello, begun = client_hello(files), []
     monkeypatch.setattr(TlsSocket, "_step_handshake", begun.append)
     sock = dial(server)
@@ -146,7 +150,7 @@ def test_handshake_when_its_client_has_left_then_it_does_not_begin(server, files
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sent_bytes", [0, 20, None], ids=["nothing", "a part", "its hello"])
-def test_client_when_it_stalls_in_the_handshake_then_is_closed(server, files, clock, sent_bytes):
+def test_client_that_stalls_in_the_tls_handshake_is_disconnected(server, files, clock, sent_bytes):
     with dial(server) as sock:
         sock.sendall(client_hello(files)[:sent_bytes])
         await_handshakes(server, 1)
@@ -158,7 +162,7 @@ def test_client_when_it_stalls_in_the_handshake_then_is_closed(server, files, cl
         eventually(lambda: is_over() or None, "the end of the connection")
 
 
-def test_established_client_is_answered_between_handshakes(server, files, clock, monkeypatch):
+def test_established_client_is_answered_between_tls_handshakes(server, files, clock, monkeypatch):
     hello, step, answered = client_hello(files), TlsSocket.continue_handshake, []
     with ExitStack() as stack:
         user = stack.enter_context(Certificates(files).client_context().wrap_socket(dial(server)))
@@ -183,7 +187,9 @@ def test_established_client_is_answered_between_handshakes(server, files, clock,
     assert len({*answered[:5]}) == 5
 
 
-def test_handshake_when_sending_would_block_then_its_thread_ends_it(server, files, monkeypatch):
+def test_tls_handshake_moves_to_the_client_thread_if_sending_would_block(
+    server, files, monkeypatch
+):
     def refuse(*_: object) -> int:
         raise BlockingIOError
 

@@ -63,12 +63,12 @@ def redis_at(path: Path) -> redis.Redis:
 # ---- The file ------------------------------------------------------------------------------------
 
 
-def test_file_then_its_group_can_use_it_and_others_cannot(path: Path) -> None:
+def test_unix_socket_file_has_mode_660(path: Path) -> None:
     with closing(listen_at(path)):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
 
 
-def test_file_when_the_directory_hands_its_group_on_then_the_file_has_that_group(
+def test_unix_socket_file_inherits_the_group_of_a_setgid_directory(
     path: Path,
 ) -> None:
     if os.getuid():
@@ -80,14 +80,14 @@ def test_file_when_the_directory_hands_its_group_on_then_the_file_has_that_group
         assert path.stat().st_gid == 12345
 
 
-def test_listen_when_a_killed_process_has_left_its_file_then_it_is_replaced(path: Path) -> None:
+def test_stale_unix_socket_file_is_replaced(path: Path) -> None:
     listen_at(path).close()
 
     with closing(listen_at(path)), connect(path):
         pass
 
 
-def test_listen_when_another_process_listens_then_its_file_stays(path: Path) -> None:
+def test_unix_socket_in_use_by_another_process_is_not_replaced(path: Path) -> None:
     with closing(listen_at(path)):
         with pytest.raises(SocketTakenError, match="another process does"):
             listen_at(path)
@@ -95,7 +95,7 @@ def test_listen_when_another_process_listens_then_its_file_stays(path: Path) -> 
         connect(path).close()
 
 
-def test_listen_when_a_file_of_another_kind_is_there_then_it_stays(path: Path) -> None:
+def test_regular_file_at_the_unix_socket_path_is_not_replaced(path: Path) -> None:
     path.write_text("data")
 
     with pytest.raises(AddressError, match="a file that is not a socket is in its place"):
@@ -104,12 +104,12 @@ def test_listen_when_a_file_of_another_kind_is_there_then_it_stays(path: Path) -
     assert path.read_text() == "data"
 
 
-def test_listen_when_the_directory_is_missing_then_the_error_says_so(path: Path) -> None:
+def test_unix_socket_error_names_the_missing_directory(path: Path) -> None:
     with pytest.raises(AddressError, match=f"there is no directory {path}"):
         listen_at(path / "kv.sock")
 
 
-def test_close_then_the_file_is_gone_unless_another_process_has_replaced_it(path: Path) -> None:
+def test_unix_socket_listener_removes_only_its_own_file_on_close(path: Path) -> None:
     first = UnixSocketListener(path, Mock())
     path.unlink()
     second = UnixSocketListener(path, Mock())
@@ -121,7 +121,7 @@ def test_close_then_the_file_is_gone_unless_another_process_has_replaced_it(path
     assert not path.exists()
 
 
-def test_path_that_is_too_long_then_the_setting_is_refused() -> None:
+def test_overlong_unix_socket_path_is_rejected() -> None:
     longest = "/" + "x" * (SOCKET_PATH_BYTES_MAX - 1)
     assert str(parse_settings([f"--unix-socket={longest}"], {}).unix_socket) == longest
 
@@ -129,7 +129,7 @@ def test_path_that_is_too_long_then_the_setting_is_refused() -> None:
         parse_settings([f"--unix-socket={longest}x"], {})
 
 
-def test_nodes_of_one_manager_then_the_first_has_the_path_and_each_other_one_of_its_own(
+def test_cluster_manager_gives_each_node_its_own_unix_socket_path(
     tmp_path: Path,
 ) -> None:
     nodes = LocalNodes(3, 7001, tmp_path / "data", ["--unix-socket=/run/kv.sock"])
@@ -142,7 +142,9 @@ def test_nodes_of_one_manager_then_the_first_has_the_path_and_each_other_one_of_
 # ---- Its clients ---------------------------------------------------------------------------------
 
 
-def test_client_then_it_is_shown_as_redis_shows_it(server: TCPServer, path: Path) -> None:
+def test_unix_socket_client_appears_in_client_list_and_slowlog_as_in_redis(
+    server: TCPServer, path: Path
+) -> None:
     client = redis_at(path)
 
     (row,) = client.client_list()
@@ -155,7 +157,9 @@ def test_client_then_it_is_shown_as_redis_shows_it(server: TCPServer, path: Path
     assert client.slowlog_get(1)[0]["client_address"].decode() == address
 
 
-def test_monitor_then_the_source_is_the_path(server: TCPServer, path: Path) -> None:
+def test_monitor_shows_the_socket_path_for_a_unix_socket_client(
+    server: TCPServer, path: Path
+) -> None:
     client: Any = redis_at(path)
     with client.monitor() as monitor:
         redis_at(path).get("b")
@@ -164,7 +168,7 @@ def test_monitor_then_the_source_is_the_path(server: TCPServer, path: Path) -> N
     assert (seen["client_type"], seen["client_port"]) == ("unix", str(path))
 
 
-def test_kill_by_address_then_the_clients_of_the_file_are_cut_off(
+def test_client_kill_by_address_disconnects_unix_socket_clients(
     server: TCPServer, path: Path
 ) -> None:
     with connect(path) as sock:
@@ -176,7 +180,7 @@ def test_kill_by_address_then_the_clients_of_the_file_are_cut_off(
         assert sock.recv(100) == b""
 
 
-def test_lines_then_they_are_answered_after_the_client_has_closed_its_direction(
+def test_unix_socket_client_gets_its_replies_after_a_half_close(
     server: TCPServer, path: Path
 ) -> None:
     with connect(path) as sock, sock.makefile("rb") as answers:
@@ -186,15 +190,13 @@ def test_lines_then_they_are_answered_after_the_client_has_closed_its_direction(
         assert [b'"OK"' in line for line in answers] == [True, True]
 
 
-def test_client_without_tls_then_it_is_served_where_the_port_speaks_it(
-    server: TCPServer, path: Path
-) -> None:
+def test_unix_socket_needs_no_tls_even_if_the_tcp_port_does(server: TCPServer, path: Path) -> None:
     server.service.certificates = Mock()
 
     assert redis_at(path).ping()
 
 
-def test_connection_slots_are_shared_by_clients_of_the_file_and_of_the_port(
+def test_maxclients_counts_unix_socket_and_tcp_clients_together(
     server: TCPServer, path: Path
 ) -> None:
     clients = [redis_at(path), client_of(server)]
@@ -208,7 +210,7 @@ def test_connection_slots_are_shared_by_clients_of_the_file_and_of_the_port(
 
 @pytest.mark.skipif(not IS_LINUX, reason="only Linux tells what was not read")
 @pytest.mark.parametrize("reads", [False, True])
-def test_element_then_it_is_requeued_if_the_client_leaves_without_having_read_it(
+def test_pop_is_requeued_if_its_unix_socket_client_closes_without_reading(
     server: TCPServer,
     node: PromptNode,
     path: Path,
@@ -228,7 +230,7 @@ def test_element_then_it_is_requeued_if_the_client_leaves_without_having_read_it
     assert client_of(server).lrange("q", 0, -1) == ([] if reads else ["element"])
 
 
-def test_has_closed_then_only_what_the_other_side_does_counts() -> None:
+def test_local_socket_shutdown_is_not_mistaken_for_a_close_by_the_peer() -> None:
     here, there = socket.socketpair()
     with here:
         with there:
@@ -250,7 +252,7 @@ def test_has_closed_then_only_what_the_other_side_does_counts() -> None:
     ],
     ids=["unread", "read", "a later reply is unread", "it may still read"],
 )
-def test_reply_is_lost_only_if_its_client_has_closed_without_reading_it(
+def test_unix_socket_reply_is_lost_only_if_the_client_closes_without_reading(
     read_bytes: int, later: bytes, *, ends: bool, is_lost: bool
 ) -> None:
     here, there = socket.socketpair()
@@ -269,7 +271,7 @@ def test_reply_is_lost_only_if_its_client_has_closed_without_reading_it(
 
 
 @pytest.mark.cluster
-def test_node_that_waits_for_a_cluster_then_it_says_so_and_leaves_no_file(
+def test_node_waiting_to_join_answers_on_its_unix_socket_with_an_error(
     start: Callable[..., SingleNode], path: Path
 ) -> None:
     waiting = start(f"--unix-socket={path}", founds=False)
@@ -283,7 +285,7 @@ def test_node_that_waits_for_a_cluster_then_it_says_so_and_leaves_no_file(
 
 
 @pytest.mark.cluster
-def test_node_that_was_killed_then_the_next_one_serves_at_its_file(
+def test_restarted_node_reuses_the_unix_socket_path_of_a_killed_one(
     start: Callable[..., SingleNode], path: Path
 ) -> None:
     killed = start(f"--unix-socket={path}")

@@ -153,7 +153,7 @@ def clients(node: Node) -> Iterator[tuple[Client, Client]]:
 
 @pytest.mark.parametrize("name", REQUESTS)
 @pytest.mark.parametrize("state", STATES)
-def test_request_that_waits_or_is_refused_delays_nobody(
+def test_waiting_or_refused_request_does_not_delay_other_clients(
     node: Node,
     clients: tuple[Client, Client],
     state: Callable[[Node, Client, Request], None],
@@ -169,7 +169,9 @@ def test_request_that_waits_or_is_refused_delays_nobody(
 
 
 @pytest.mark.parametrize("name", ["large_request", "long_value"])
-def test_paused_write_delays_no_read(node: Node, clients: tuple[Client, Client], name: str) -> None:
+def test_large_write_held_by_client_pause_does_not_delay_other_requests(
+    node: Node, clients: tuple[Client, Client], name: str
+) -> None:
     client, other = clients
     other.call("CLIENT", "PAUSE", "600000", "WRITE")
     client.send(*REQUESTS[name])
@@ -181,7 +183,7 @@ def test_paused_write_delays_no_read(node: Node, clients: tuple[Client, Client],
     assert client.read() == "OK"
 
 
-def test_client_without_a_login_reserves_no_memory(
+def test_unauthenticated_client_reserves_no_request_memory(
     node: Node, clients: tuple[Client, Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     anonymous, other = clients

@@ -46,7 +46,7 @@ def kill_daemon(home):
         os.kill(int((home / "pid").read_text()), signal.SIGKILL)
 
 
-def test_daemon_serves_when_its_command_returns_and_tidies_up_at_its_stop(home):
+def test_daemonize_returns_only_once_the_server_accepts_connections(home):
     (port,) = find_free_ports(1)
     hosts = ["127.0.0.1", *["127.0.0.2"] * (sys.platform == "linux")]
     directives = (
@@ -78,14 +78,14 @@ def test_daemon_serves_when_its_command_returns_and_tidies_up_at_its_stop(home):
         assert "stopping" in (home / "log").read_text()
 
 
-def test_daemon_when_it_cannot_start_then_its_command_says_why_and_fails(home):
+def test_daemonize_exits_with_the_error_if_the_server_cannot_start(home):
     done = start_daemon(home, "bind 127.0.0.1\naclfile missing.acl")
 
     assert (done.returncode, (home / "pid").exists()) == (2, False)
     assert "can't read" in done.stderr
 
 
-def test_daemon_when_it_cannot_start_then_leaves_the_pid_file_of_another_alone(home):
+def test_failed_daemon_start_leaves_an_existing_pid_file_alone(home):
     (home / "pid").write_text("1\n")
 
     done = start_daemon(home, "bind 127.0.0.1\naclfile missing.acl")
@@ -93,7 +93,7 @@ def test_daemon_when_it_cannot_start_then_leaves_the_pid_file_of_another_alone(h
     assert (done.returncode, (home / "pid").read_text()) == (2, "1\n")
 
 
-def test_port_0_serves_only_the_socket_and_tells_systemd_and_stdout(home):
+def test_server_with_port_0_serves_clients_only_on_its_unix_socket(home):
     conf = home / "redis.conf"
     conf.write_text(f"dir {home}\nport 0\nunixsocket s\nunixsocketperm 700\nsupervised systemd\n")
     with ExitStack() as stack:

@@ -27,7 +27,7 @@ from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, ask, e
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_log_times_when_read_then_have_their_zone(log_format: str) -> None:
+def test_log_timestamps_include_the_utc_offset(log_format: str) -> None:
     """Times are ISO 8601 with the offset, so that logs of several machines can be compared."""
     formatter = formatter_for(parse_settings(["--log-format", log_format], {}))
     record = logging.LogRecord("kv", logging.INFO, "", 0, "text", (), None)
@@ -88,7 +88,7 @@ def logger(queue: LogQueue) -> Iterator[logging.Logger]:
     logger.removeHandler(queue)
 
 
-def test_line_when_logged_then_it_is_written_as_its_caller_logged_it(
+def test_queued_log_line_keeps_its_thread_name_arguments_and_traceback(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     """The line has the name of the caller's thread, the arguments as they were, and the traceback."""
@@ -114,7 +114,7 @@ def test_line_when_logged_then_it_is_written_as_its_caller_logged_it(
         ("\x1b[2J\u2028\\x20", r"\x1b[2J\x2028\x5cx20"),
     ],
 )
-def test_line_when_an_unauthenticated_client_chose_a_name_in_it_then_it_can_not_forge_lines(
+def test_client_supplied_user_name_cannot_forge_log_lines(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger, name: str, shown: str
 ) -> None:
     """Programs that read the log block addresses that they find in it."""
@@ -126,7 +126,7 @@ def test_line_when_an_unauthenticated_client_chose_a_name_in_it_then_it_can_not_
 
 
 @pytest.mark.slow
-def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_reported(
+def test_logging_to_a_full_pipe_drops_and_counts_lines_instead_of_blocking(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     """The timer of Raft logs too: it must never wait for a disk or a reader."""
@@ -152,7 +152,7 @@ def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_report
     assert last == "the next"
 
 
-def test_line_that_is_repeated_does_not_fill_the_log(
+def test_repeated_log_line_is_rate_limited(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     for number in range(RECORDS_MAX):
@@ -163,7 +163,7 @@ def test_line_that_is_repeated_does_not_fill_the_log(
 
 
 @pytest.mark.slow
-def test_flush_when_nobody_reads_then_it_gives_up(
+def test_log_flush_times_out_on_a_full_pipe(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     """Else a process that should end would not."""
@@ -196,7 +196,7 @@ def unread(pipe: Pipe, tmp_path: Path) -> Iterator[Callable[..., subprocess.Pope
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_server_when_nobody_reads_its_log_then_it_serves_and_exits_cleanly(
+def test_server_runs_and_exits_cleanly_when_nobody_reads_its_stderr(
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]]
 ) -> None:
     """The program that starts a node may keep its stderr and never read it."""
@@ -213,7 +213,7 @@ def test_server_when_nobody_reads_its_log_then_it_serves_and_exits_cleanly(
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("is_full", [False, True])
-def test_server_when_a_fault_stops_it_then_its_last_message_is_written_if_possible(
+def test_server_logs_a_fatal_error_before_exiting_unless_stderr_is_full(
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]], tmp_path: Path, is_full: bool
 ) -> None:
     """The last message says what to do."""

@@ -33,11 +33,11 @@ def status_of_node2(**fields) -> NodeStatus:
         ({"members": ()}, ""),
     ],
 )
-def test_role_is_described_in_the_words_of_the_manual(fields, line):
+def test_role_change_log_line_names_the_new_role_and_the_primary(fields, line):
     assert describe_role(status_of_node2(**fields)) == line
 
 
-def test_repeated_campaigns_are_logged_once(caplog):
+def test_repeated_election_attempts_are_logged_once(caplog):
     roles = [Role.PRE_CANDIDATE, Role.CANDIDATE, Role.PRE_CANDIDATE, Role.LEADER]
     role_log = RoleLog(Mock(status=Mock(side_effect=[status_of_node2(role=r) for r in roles])))
 

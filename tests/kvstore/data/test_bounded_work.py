@@ -51,7 +51,9 @@ def large() -> KeyValueStore:
         ("LPOS l 4995 RANK -1 MAXLEN 5", 4995),
     ],
 )
-def test_read_ends_at_its_limit(large: KeyValueStore, line: str, reply: object) -> None:
+def test_intercard_and_lpos_stop_reading_at_their_limit(
+    large: KeyValueStore, line: str, reply: object
+) -> None:
     with patch.object(Blocks, "read", autospec=True, side_effect=Blocks.read) as read:
         assert read_made(large, _to_argv(line), NOW) == reply
 
@@ -59,7 +61,7 @@ def test_read_ends_at_its_limit(large: KeyValueStore, line: str, reply: object) 
 
 
 @pytest.mark.parametrize("limit", [1, 64, 65, 4999, 5000, 5001])
-def test_intersection_is_counted_up_to_the_limit(large: KeyValueStore, limit: int) -> None:
+def test_zintercard_counts_up_to_its_limit(large: KeyValueStore, limit: int) -> None:
     assert read_made(large, _to_argv(f"ZINTERCARD 2 s z LIMIT {limit}"), NOW) == min(limit, 5000)
 
 
@@ -86,7 +88,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
         *("SORT_RO l BY w* GET # GET w*", "SORT l BY h*->f DESC", "SORT l BY no GET h*->f"),
     ],
 )
-def test_long_read_is_made_later_of_the_state_at_its_start(
+def test_deferred_read_sees_the_data_as_of_its_start(
     store: KeyValueStore, line: str, other_keys: int
 ) -> None:
     write(store, b"MSET", b"k", b"", *(arg for n in _NUMBERS[:other_keys] for arg in (n, n)))
@@ -103,7 +105,7 @@ def test_long_read_is_made_later_of_the_state_at_its_start(
 
 
 @pytest.mark.parametrize("line", ["KEYS w*", "SCAN 0 COUNT 9000", "SORT_RO l BY w*"])
-def test_long_read_hides_no_key_before_the_log_says_that_it_has_expired(
+def test_deferred_read_treats_a_key_as_expired_only_once_the_log_confirms_it(
     store: KeyValueStore, line: str
 ) -> None:
     with pytest.raises(ExpiredKeysError):
@@ -135,7 +137,7 @@ _OF_SMALL_VALUES = {
 
 
 @pytest.mark.parametrize("name", _OF_SMALL_VALUES)
-def test_read_of_many_small_values_is_long(store: KeyValueStore, name: str) -> None:
+def test_read_of_many_small_values_releases_the_store_lock(store: KeyValueStore, name: str) -> None:
     for n in (1, 2, 3):
         write_lines(store, f"PFADD p{n} {n}", f"SADD s{n} a b c d e f g {n}", f"SET t{n} {n:020}")
         write_lines(store, f"ZUNIONSTORE z{n} 1 s{n}", f"XADD x{n} 1 f v", f"XADD x{n} 2 f v")
@@ -143,7 +145,7 @@ def test_read_of_many_small_values_is_long(store: KeyValueStore, name: str) -> N
     _assert_made_later(store, _to_argv(f"{name} {_OF_SMALL_VALUES[name]}"))
 
 
-def test_every_read_of_several_values_is_tried_with_small_ones() -> None:
+def test_store_lock_release_cases_cover_every_multi_key_read() -> None:
     reads = (spec for spec in registry.TABLE if "read" in spec.flags)
     names = {s.name for s in reads if s.more_keys or s.first_key != s.last_key}
 
@@ -164,7 +166,9 @@ def test_every_read_of_several_values_is_tried_with_small_ones() -> None:
         pytest.param("BITFIELD_RO bits" + " GET u8 0" * 400, id="BITFIELD_RO"),
     ],
 )
-def test_read_of_a_few_long_elements_is_long(store: KeyValueStore, line: str) -> None:
+def test_read_of_a_few_large_elements_releases_the_store_lock(
+    store: KeyValueStore, line: str
+) -> None:
     for start in (
         "RPUSH long-l",
         "HSET long-h f",
@@ -179,7 +183,7 @@ def test_read_of_a_few_long_elements_is_long(store: KeyValueStore, line: str) ->
 
 
 @pytest.mark.parametrize("line", ["KEYS *", "SCAN 0", "RANDOMKEY", "HLEN h"])
-def test_hash_with_long_expiring_fields_is_found_by_a_read_without_keys(
+def test_hash_with_a_huge_expired_field_is_still_found_by_keys_and_scan(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_module, "READ_MAX", 20)
@@ -190,7 +194,7 @@ def test_hash_with_long_expiring_fields_is_found_by_a_read_without_keys(
     assert read_made(store, _to_argv(line), NOW + 10) in ([b"h"], [b"0", [b"h"]], b"h", 1)
 
 
-def test_bits_are_found_and_counted_across_chunks() -> None:
+def test_bitcount_and_bitpos_work_across_chunk_boundaries() -> None:
     rng, store = random.Random(1), new_store()
     size = 8 * 200_000
     ones = sorted({*rng.sample(range(size), 6), 8 * 65536 - 1, 8 * 65536, size - 1})
@@ -206,7 +210,7 @@ def test_bits_are_found_and_counted_across_chunks() -> None:
 
 
 @pytest.mark.parametrize("order", ["ASC", "DESC", "ALPHA", "ALPHA DESC", "BY no* ALPHA DESC"])
-def test_sort_with_a_small_limit_gives_the_start_of_the_whole(
+def test_sort_with_a_small_limit_returns_a_slice_of_the_full_sort(
     large: KeyValueStore, order: str
 ) -> None:
     whole: Any = read_made(large, _to_argv(f"SORT l {order}"), NOW)
@@ -214,7 +218,7 @@ def test_sort_with_a_small_limit_gives_the_start_of_the_whole(
     assert read_made(large, _to_argv(f"SORT l {order} LIMIT 2 5"), NOW) == whole[2:7]
 
 
-def test_lcs_does_not_step_through_a_long_gap() -> None:
+def test_lcs_backtracking_skips_a_long_gap_in_few_steps() -> None:
     """Each step took time in proportion to the length of the second string."""
 
     class CountedRows(list[int]):
@@ -231,7 +235,9 @@ def test_lcs_does_not_step_through_a_long_gap() -> None:
     assert rows.reads < 20
 
 
-def test_mget_ends_at_the_key_that_exceeds_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mget_stops_reading_once_the_reply_exceeds_the_size_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(strings, "VALUE_BYTES_MAX", 250_000)
     store = new_store()
     write(store, b"SET", b"k", bytes(100_000))
@@ -245,7 +251,7 @@ def test_mget_ends_at_the_key_that_exceeds_its_limit(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("claim", ["", "CLAIM 999"])
-def test_delconsumer_leaves_no_row_of_its_entries(claim: str) -> None:
+def test_xgroup_delconsumer_leaves_no_trace_of_its_pending_entries(claim: str) -> None:
     store = new_store()
     write_lines(store, *(f"XADD s {n} f v" for n in range(1, 401)), "XGROUP CREATE s g 0")
     write_lines(store, *(f"XREADGROUP GROUP g {c} COUNT 100 {claim} STREAMS s >" for c in "cdcd"))
@@ -273,7 +279,7 @@ def test_delconsumer_leaves_no_row_of_its_entries(claim: str) -> None:
         "KEYS g*",
     ],
 )
-def test_command_that_ends_early_in_a_logged_transaction_still_expires_all_its_keys(
+def test_command_that_returns_early_in_a_transaction_still_expires_all_its_keys(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Version 0.6.0 does, and both must reach the same state."""

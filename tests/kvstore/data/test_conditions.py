@@ -34,7 +34,7 @@ from tests.support.states import NOW, read_one, write, write_lines
         ("SET k v IFNE old GET NX", 9),
     ],
 )
-def test_only_new_conditions_need_the_new_level(line: str, level: int) -> None:
+def test_only_new_set_and_delex_conditions_require_upgraded_members(line: str, level: int) -> None:
     assert required_cluster_level(line.encode().split()) == level
 
 
@@ -52,7 +52,7 @@ def test_delifeq_deletes_only_an_equal_string() -> None:
 
 
 @pytest.mark.parametrize(("level", "code"), [(8, "WRONGTYPE"), (9, "ERR")])
-def test_delex_ifeq_of_a_list_answers_as_older_members_do_until_all_are_upgraded(
+def test_delex_ifeq_on_a_list_keeps_its_old_error_until_all_members_are_upgraded(
     level: int, code: str
 ) -> None:
     store = KeyValueStore()
@@ -61,7 +61,7 @@ def test_delex_ifeq_of_a_list_answers_as_older_members_do_until_all_are_upgraded
     assert write(store, b"DELEX", b"list", b"IFEQ", b"1").resp_code == code
 
 
-def test_digest_of_a_long_string_is_computed_while_others_are_served() -> None:
+def test_digest_of_a_long_string_releases_the_store_lock() -> None:
     store = new_store()
     write(store, b"SET", b"k", bytes(200_000))
 
@@ -74,13 +74,13 @@ def test_digest_of_a_long_string_is_computed_while_others_are_served() -> None:
 
 
 @pytest.mark.parametrize("name", ["DELEX", "DELIFEQ"])
-def test_conditional_deletion_is_a_string_command(name: str) -> None:
+def test_delex_and_delifeq_are_in_the_string_acl_category(name: str) -> None:
     """Source: ACL CAT of Redis 8.8 and Valkey 9.1."""
     assert categories_of(COMMANDS[name]) == {"string", "write", "fast"}
 
 
 @pytest.mark.slow
-def test_script_cannot_call_digest_until_all_nodes_know_it(
+def test_script_cannot_call_digest_until_all_members_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A read that meets an expired key goes into the log."""
@@ -90,7 +90,7 @@ def test_script_cannot_call_digest_until_all_nodes_know_it(
         client_of(server).eval("return redis.call('DIGEST', 'k')", 0)
 
 
-def test_transaction_cannot_log_digest_until_all_nodes_know_it(
+def test_write_transaction_cannot_use_digest_until_all_members_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, 7)

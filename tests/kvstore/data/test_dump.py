@@ -61,7 +61,7 @@ def _contents(count: int) -> list[RdbValue]:
 @pytest.mark.parametrize(
     "content", [*_contents(1), *_contents(2000)], ids=lambda c: type(c).__name__
 )
-def test_restored_value_is_dumped_as_it_was(content: RdbValue) -> None:
+def test_dump_after_restore_returns_the_same_payload(content: RdbValue) -> None:
     """Whether it is kept whole or in blocks. Nothing is left of it when it is gone."""
     store, data = KeyValueStore(), encode_dump(content)
     agree_on(store, PROGRAM.level)
@@ -77,7 +77,7 @@ def test_restored_value_is_dumped_as_it_was(content: RdbValue) -> None:
 
 
 @given(st.binary(max_size=300) | st.integers(-(2**40), 2**40).map(lambda n: b"%d" % n))
-def test_string_comes_back_from_its_dump(value: bytes) -> None:
+def test_string_round_trips_through_the_dump_format(value: bytes) -> None:
     """Whatever it is; any changed byte is noticed."""
     data = encode_dump(value)
 
@@ -95,12 +95,12 @@ def test_dump_that_is_too_large_is_refused() -> None:
 
 
 @pytest.mark.parametrize("empty", [ListValue(), SetValue(), HashValue(), SortedSetValue()])
-def test_dump_of_nothing_is_refused(empty: RdbValue) -> None:
+def test_dump_of_an_empty_collection_is_refused(empty: RdbValue) -> None:
     with pytest.raises(BadRequestError, match="Bad data format"):
         check_dump(encode_dump(empty))
 
 
-def test_dump_of_a_type_that_this_store_lacks_names_it() -> None:
+def test_error_for_a_dump_of_an_unsupported_type_names_the_type() -> None:
     """As someone sees who moves a key here by MIGRATE."""
     array = bytes.fromhex("1c01000003016b")
 
@@ -108,7 +108,7 @@ def test_dump_of_a_type_that_this_store_lacks_names_it() -> None:
         check_dump(with_trailer(array))
 
 
-def test_entries_that_nobody_owned_in_redis_are_handed_out_here() -> None:
+def test_xautoclaim_claims_unowned_pending_entries_restored_from_redis() -> None:
     """However long a consumer lets others work."""
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
@@ -121,7 +121,7 @@ def test_entries_that_nobody_owned_in_redis_are_handed_out_here() -> None:
 
 
 @given(st.binary(max_size=40))
-def test_garbage_with_a_right_checksum_is_refused_or_read(body: bytes) -> None:
+def test_random_dump_with_a_valid_checksum_never_crashes_the_decoder(body: bytes) -> None:
     """Whoever can write a checksum can send anything: it does no harm."""
     data = body + b"\x0a\x00"
     data += crc64(data).to_bytes(8, "little")
@@ -135,7 +135,7 @@ def test_garbage_with_a_right_checksum_is_refused_or_read(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, 1000, 40_000, 300_000])
-def test_checksum_is_the_same_in_one_step_and_in_many(size_bytes: int) -> None:
+def test_incremental_crc64_equals_one_shot_crc64(size_bytes: int) -> None:
     """A byte at a time needs no folding."""
     data = bytes(number * number % 251 for number in range(size_bytes))
 

@@ -24,7 +24,7 @@ Function = Callable[[float], float]
 NUMBERS = [number / 1000 for number in range(1001)]
 
 
-def test_sines_have_the_same_bits_on_every_machine() -> None:
+def test_geo_trigonometry_is_bit_identical_on_every_machine() -> None:
     """They decide what an entry of the log stores."""
     values = [function(number) for function in (sine, cosine, arcsine) for number in NUMBERS]
 
@@ -35,7 +35,7 @@ def test_sines_have_the_same_bits_on_every_machine() -> None:
     ("ours", "theirs", "limit"),
     [(sine, math.sin, 2 * math.pi), (cosine, math.cos, 2 * math.pi), (arcsine, math.asin, 1)],
 )
-def test_sines_are_those_of_c_but_for_the_last_bits(
+def test_geo_trigonometry_matches_libm_within_rounding_error(
     ours: Function, theirs: Function, limit: float
 ) -> None:
     assert all(
@@ -46,7 +46,7 @@ def test_sines_are_those_of_c_but_for_the_last_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_search_finds_each_point_that_is_near_enough(seed: int) -> None:
+def test_geosearch_finds_exactly_the_points_inside_the_area(seed: int) -> None:
     """Also beyond the 180th meridian, where the map ends.
 
     From a centre on that very line Redis finds those in the west alone, and so does this store.
@@ -90,7 +90,7 @@ def grid_store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize("shape", ["BYRADIUS 1 km", "BYBOX 2 1 km"])
-def test_search_that_stores_measures_few_points_that_are_outside(shape: str) -> None:
+def test_geosearchstore_decodes_few_points_outside_the_area(shape: str) -> None:
     store, command = grid_store(), f"GEOSEARCHSTORE b a FROMLONLAT 13.05 52.05 {shape}"
 
     with patch.object(geohash, "_interval_middle", wraps=geohash._interval_middle) as decode:
@@ -100,7 +100,7 @@ def test_search_that_stores_measures_few_points_that_are_outside(shape: str) -> 
     assert count <= decode.call_count / 2 < 1.5 * count
 
 
-def test_search_that_reads_measures_only_the_points_whose_distances_it_shows() -> None:
+def test_geosearch_computes_exact_distances_only_for_returned_points() -> None:
     store, command = grid_store(), b"GEOSEARCH a FROMLONLAT 13.05 52.05 BYRADIUS 3 km COUNT 5"
 
     with patch.object(geohash, "arcsine", wraps=arcsine) as measure:
@@ -111,7 +111,7 @@ def test_search_that_reads_measures_only_the_points_whose_distances_it_shows() -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(20), 10))
-def test_estimates_change_no_reply(seed: int) -> None:
+def test_geosearch_distance_estimates_do_not_change_the_reply(seed: int) -> None:
     """Points are mirrored around the centre, so they tie but for the last bits. One is on the edge."""
     rng, store = random.Random(seed), new_store()
     row, column = (rng.randrange(2**24, 2**25 + 2**24) for _ in "xy")
@@ -131,7 +131,7 @@ def test_estimates_change_no_reply(seed: int) -> None:
             assert found == read_made(store, command.encode().split(), NOW)
 
 
-def test_stored_distances_have_the_bits_of_earlier_versions() -> None:
+def test_geosearchstore_distances_are_bit_identical_to_earlier_versions() -> None:
     """Nodes of two versions compare their hashes. These are the scores that 0.9.0 stores."""
     store = grid_store()
 

@@ -22,7 +22,9 @@ from tests.support.states import NOW, read_one
         ("SET k text", "text"),
     ],
 )
-def test_value_of_each_type_is_json_in_a_line(request_line: str, shown: object) -> None:
+def test_plain_text_gets_returns_a_value_of_any_type_as_json(
+    request_line: str, shown: object
+) -> None:
     store = new_store()
     write(store, *request_line.encode().split())
 

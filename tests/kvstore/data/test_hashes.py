@@ -53,9 +53,7 @@ class Model:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_fields_while_clocks_jump_expire_by_the_time_that_they_were_given(
-    seed: int, tmp_path: Path
-) -> None:
+def test_hash_fields_expire_on_time_despite_clock_jumps(seed: int, tmp_path: Path) -> None:
     """What has expired never comes back, though Unix time may go back, and PURGE may be late."""
     rng = random.Random(seed)
     store, model = new_store(), Model()
@@ -142,7 +140,7 @@ def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
 # ---- How they go --------------------------------------------------------------------------------
 
 
-def test_read_when_a_field_is_due_needs_a_timestamp_only_if_the_reply_depends_on_it() -> None:
+def test_hash_read_needs_a_logged_timestamp_only_if_an_expired_field_affects_it() -> None:
     """A reader's clock proves nothing: see rule 2 of the keyspace."""
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")
@@ -164,7 +162,7 @@ def test_read_when_a_field_is_due_needs_a_timestamp_only_if_the_reply_depends_on
     assert read_one(store, [b"HGET", b"h", b"a"], 0) is None
 
 
-def test_hash_when_its_last_field_has_expired_is_no_key() -> None:
+def test_hash_ceases_to_exist_when_its_last_field_expires() -> None:
     store = new_store()
     write_lines(store, "HSETEX h PX 10 FIELDS 2 a 1 b 2")
 
@@ -180,7 +178,7 @@ def test_hash_when_its_last_field_has_expired_is_no_key() -> None:
     assert write(store, b"SETNX", b"h", b"new", stamp_ms=NOW + 10) == 1
 
 
-def test_events_are_those_of_redis() -> None:
+def test_hash_field_expiry_emits_the_same_keyspace_events_as_redis() -> None:
     store = new_store()
 
     assert events_of(store, "HSETEX h PX 10 FIELDS 3 a 1 b 2 c 3") == ["new", "hset", "hexpire"]
@@ -200,7 +198,7 @@ def test_events_are_those_of_redis() -> None:
     ]
 
 
-def test_fields_when_many_expire_at_once_are_removed_in_steps() -> None:
+def test_many_expired_hash_fields_are_purged_in_bounded_steps() -> None:
     """But nobody sees them any more."""
     store = new_store()
     count = PURGED_FIELDS_MAX + 1
@@ -216,7 +214,7 @@ def test_fields_when_many_expire_at_once_are_removed_in_steps() -> None:
     assert store.expired_keys(NOW + 10, 1) == []
 
 
-def test_fields_go_on_to_expire_under_another_name() -> None:
+def test_hash_field_ttls_survive_copy_rename_move_and_swapdb() -> None:
     store = new_store()
     write_lines(store, "HSET a x 1 y 2", "HPEXPIRE a 10 FIELDS 1 x", "COPY a b", "RENAME a c")
     write_lines(store, "MOVE c 3", "SWAPDB 0 3", "COPY c d")
@@ -227,7 +225,7 @@ def test_fields_go_on_to_expire_under_another_name() -> None:
     assert store.expired_keys(NOW + 10, 9) == []
 
 
-def test_watched_hash_has_changed_when_a_field_has_expired() -> None:
+def test_hash_field_expiry_counts_as_a_change_for_watch() -> None:
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")
     version = store.keys.version(b"h")

@@ -41,7 +41,7 @@ def count(store: KeyValueStore, *keys: bytes) -> Reply:
 
 
 @pytest.mark.slow
-def test_elements_make_the_bytes_and_estimates_of_redis() -> None:
+def test_pfadd_produces_the_same_bytes_and_counts_as_redis() -> None:
     store, done = new_store(), 0
     for number, expected in REDIS.items():
         for element in elements(done, number):
@@ -54,7 +54,7 @@ def test_elements_make_the_bytes_and_estimates_of_redis() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [50, 1000, 3000])
-def test_elements_added_together_or_merged_make_the_same_bytes(size: int) -> None:
+def test_hyperloglog_bytes_are_the_same_for_single_adds_bulk_adds_and_merges(size: int) -> None:
     store = new_store()
     for element in elements(0, size):
         write(store, b"PFADD", b"one by one", element)
@@ -69,7 +69,7 @@ def test_elements_added_together_or_merged_make_the_same_bytes(size: int) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("values_max", [3, 32, 51])
-def test_registers_keep_their_highest_value(values_max: int) -> None:
+def test_hyperloglog_registers_keep_their_highest_value(values_max: int) -> None:
     """In both encodings, and from one to the other."""
     rng = random.Random(values_max)
     counter, expected = HyperLogLog(None), [0] * 16384
@@ -81,7 +81,7 @@ def test_registers_keep_their_highest_value(values_max: int) -> None:
     assert [*counter.registers()] == expected
 
 
-def test_reading_registers_is_no_change_for_watchers() -> None:
+def test_pfdebug_getreg_does_not_count_as_a_change_for_watch() -> None:
     """PFDEBUG GETREG converts them to another encoding. The key's expiry and version stay."""
     store = new_store()
     write(store, b"PFADD", b"a", *elements(0, 10))
@@ -97,7 +97,7 @@ def test_reading_registers_is_no_change_for_watchers() -> None:
     assert (store.keys.expiry_of(b"a"), store.keys.version(b"a")) == before
 
 
-def test_self_test_when_a_register_is_lost_then_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pfselftest_detects_lost_registers(monkeypatch: pytest.MonkeyPatch) -> None:
     assert hyperloglog.self_test() == "OK"
     monkeypatch.setattr(hyperloglog, "_to_dense", lambda registers: bytes(12288))
 
@@ -105,14 +105,14 @@ def test_self_test_when_a_register_is_lost_then_says_so(monkeypatch: pytest.Monk
         hyperloglog.self_test()
 
 
-def test_pfadd_when_an_element_is_very_long_then_refuses() -> None:
+def test_pfadd_rejects_an_oversized_element() -> None:
     """Its hash would hold up each node."""
     validate([b"PFADD", b"a", b"x" * ELEMENT_BYTES_MAX])
     with pytest.raises(TooLargeError):
         validate([b"PFADD", b"a", b"x" * (ELEMENT_BYTES_MAX + 1)])
 
 
-def test_damaged_values_are_refused_or_counted() -> None:
+def test_corrupt_hyperloglog_never_crashes_pfadd_pfmerge_or_pfcount() -> None:
     """Clients can set any bytes. Another error than a KVError would stop each node."""
     rng, store = random.Random(1), new_store()
     write(store, b"PFADD", b"a", *elements(0, 700))
@@ -127,7 +127,7 @@ def test_damaged_values_are_refused_or_counted() -> None:
         assert isinstance(count(store, b"b", b"a"), int | BadRequestError)
 
 
-def test_elements_of_any_length_have_the_hashes_of_redis_alone_and_in_lanes() -> None:
+def test_hyperloglog_single_and_bulk_hashing_match_redis_at_any_length() -> None:
     counter = HyperLogLog(None)
     added = [bytes([byte]) * size for byte in (0, 97, 255) for size in range(30)]
 

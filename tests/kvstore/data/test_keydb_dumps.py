@@ -21,7 +21,7 @@ def r(server, node):
 
 @pytest.mark.parametrize("name", ["RESTORE", "restore-asking"])
 @pytest.mark.parametrize("way", ["alone", "pipeline", "MULTI", "queued MULTI", "session", "script"])
-def test_dump_of_keydb_is_restored(r, name, way):
+def test_restore_accepts_a_keydb_dump(r, name, way):
     command = name, "k", 0, DUMP
 
     if way in ("pipeline", "MULTI"):
@@ -39,12 +39,12 @@ def test_dump_of_keydb_is_restored(r, name, way):
     assert r.get("k") == "hello"
 
 
-def test_value_that_ends_like_a_stamp_is_whole(r):
+def test_restore_keeps_a_value_that_ends_like_a_keydb_timestamp_intact(r):
     r.restore("k", 0, encode_dump(STAMP))
 
     assert r.strlen("k") == len(STAMP)
 
 
-def test_script_gets_no_new_checksum_for_a_damaged_dump(r):
+def test_restore_in_a_script_rejects_a_keydb_dump_with_a_bad_checksum(r):
     with pytest.raises(redis.ResponseError, match="checksum"):
         r.eval(CALL, 0, "RESTORE", "k", 0, DUMP.replace(b"hello", b"jello"))

@@ -31,7 +31,7 @@ def _some_names(rng: random.Random) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_map_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
+def test_block_map_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
     for _ in range(40):
@@ -67,7 +67,7 @@ def test_map_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
 
 @pytest.mark.parametrize("count", [3, 20, 500, 1990, 2000])
 @pytest.mark.parametrize("is_shuffled", [False, True])
-def test_remove_existing_then_it_leaves_the_blocks_that_remove_all_does(
+def test_block_map_remove_existing_and_remove_all_leave_identical_blocks(
     count: int, is_shuffled: bool
 ) -> None:
     """Nodes of earlier versions use ``remove_all``, and compare the hashes of their blocks."""
@@ -86,7 +86,7 @@ def test_remove_existing_then_it_leaves_the_blocks_that_remove_all_does(
 
 
 @pytest.mark.parametrize(("start", "stop", "edited_count"), [(100, 2900, 2), (0, 3000, 0)])
-def test_sorted_set_when_a_range_goes_then_only_the_blocks_at_its_ends_are_edited(
+def test_sorted_set_range_deletion_edits_only_the_boundary_blocks(
     start: int, stop: int, edited_count: int
 ) -> None:
     members = SortedSet(Blocks(0))
@@ -100,7 +100,7 @@ def test_sorted_set_when_a_range_goes_then_only_the_blocks_at_its_ends_are_edite
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
-def test_sorted_set_when_all_members_go_then_it_takes_the_block_ids_that_popping_them_does(
+def test_clearing_a_sorted_set_uses_the_same_block_ids_as_popping_all_members(
     count: int,
 ) -> None:
     """Nodes of earlier versions pop them, which can split a block of long members."""
@@ -118,7 +118,7 @@ def test_sorted_set_when_all_members_go_then_it_takes_the_block_ids_that_popping
         assert results[0] == results[1], seed
 
 
-def test_names_that_come_into_one_block_make_it_several() -> None:
+def test_bulk_insert_splits_an_overfull_block_into_well_filled_ones() -> None:
     """None of them is too long, or hardly has anything."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
@@ -131,7 +131,7 @@ def test_names_that_come_into_one_block_make_it_several() -> None:
     check_blocks(blocks)
 
 
-def test_blocks_that_many_removals_leave_are_merged() -> None:
+def test_bulk_removal_merges_underfull_blocks() -> None:
     """Also behind others that are empty now, and go."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
@@ -146,7 +146,7 @@ def test_blocks_that_many_removals_leave_are_merged() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_sorted_set_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
+def test_sorted_set_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
     rng = random.Random(seed)
     blocks, parts, expected = Blocks(17), (b"", b""), dict[bytes, float]()
     for _ in range(40):
@@ -177,9 +177,7 @@ def test_sorted_set_when_many_change_then_it_holds_what_a_dict_does(seed: int) -
 
 @pytest.mark.parametrize("left", [True, False])
 @pytest.mark.parametrize("count", _COUNTS)
-def test_list_when_many_come_to_an_end_then_they_stand_there_in_order(
-    count: int, left: bool
-) -> None:
+def test_bulk_push_onto_a_list_keeps_the_element_order(count: int, left: bool) -> None:
     blocks = Blocks(17)
     values, expected = BlockList(blocks), list[bytes]()
     for number in range(20):
@@ -192,7 +190,7 @@ def test_list_when_many_come_to_an_end_then_they_stand_there_in_order(
 
 
 @pytest.mark.parametrize("ends", [(b"a",), _ENDS, (b"\xff", b"")])
-def test_strings_are_encoded_together_as_one_by_one(ends: tuple[bytes, ...]) -> None:
+def test_bulk_string_escaping_matches_escaping_one_by_one(ends: tuple[bytes, ...]) -> None:
     texts = [b"%d" % number + end for number in range(5) for end in ends]
 
     assert [*escape_all(texts)] == [*map(escape, texts)]

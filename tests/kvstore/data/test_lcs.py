@@ -29,7 +29,7 @@ def lengths(one: bytes, another: bytes) -> list[list[int]]:
 
 @pytest.mark.slow
 @given(TEXTS, TEXTS)
-def test_rows_say_where_the_table_grows(one: bytes, another: bytes) -> None:
+def test_bit_parallel_lcs_matches_the_dynamic_programming_table(one: bytes, another: bytes) -> None:
     """And the bytes that are found stand in both texts, in order, as many as there can be."""
     table = lengths(one, another)
     rows = lcs_rows(one, another)
@@ -44,7 +44,7 @@ def test_rows_say_where_the_table_grows(one: bytes, another: bytes) -> None:
     assert matches == sorted(matches)
 
 
-def test_lcs_when_values_are_too_long_then_says_so(server: TCPServer) -> None:
+def test_lcs_rejects_strings_that_are_too_long(server: TCPServer) -> None:
     """The rows for them would take as much memory as the product of their lengths."""
     with client_of(server) as client:
         length = int(CELLS_MAX**0.5)

@@ -27,7 +27,7 @@ def positions(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_lists_of_any_length_hold_what_those_of_python_do(seed: int) -> None:
+def test_list_commands_match_a_python_list_at_any_length(seed: int) -> None:
     rng = random.Random(seed)
     store = new_store()
     expected = [b"%d" % rng.randrange(50) for _ in range(rng.choice((20, 1000, 5000)))]
@@ -62,7 +62,7 @@ def test_lists_of_any_length_hold_what_those_of_python_do(seed: int) -> None:
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_ltrim_that_removes_nothing_changes_nothing() -> None:
+def test_ltrim_that_removes_nothing_does_not_advance_the_revision() -> None:
     """Workers send it after each LPUSH. No revision: a client that watches the key may go on."""
     store = new_store()
     write(store, b"RPUSH", b"a", b"1", b"2")

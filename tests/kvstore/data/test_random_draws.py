@@ -42,15 +42,15 @@ def _pops_in_one_transaction(level: int) -> list[bytes]:
     return replies[1::3]
 
 
-def test_spop_in_a_transaction_draws_again_each_time() -> None:
+def test_repeated_spop_in_a_transaction_picks_different_members() -> None:
     assert len({*_pops_in_one_transaction(DRAWS_LEVEL)}) > 30
 
 
-def test_spop_at_level_7_draws_what_version_0_6_drew() -> None:
+def test_spop_picks_the_same_member_as_version_0_6_during_an_upgrade() -> None:
     assert {*_pops_in_one_transaction(7)} == {b"m12"}
 
 
-def test_script_that_ran_before_the_level_rose_writes_nothing() -> None:
+def test_script_result_computed_before_a_cluster_upgrade_is_not_applied() -> None:
     """It has seen the draws of the old level."""
     store = KeyValueStore()
     agree_on(store, 7)
@@ -64,7 +64,7 @@ def test_script_that_ran_before_the_level_rose_writes_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_spop_in_scripts_takes_from_the_store_what_it_returns(
+def test_spop_in_a_script_removes_the_members_that_it_returns(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -94,7 +94,7 @@ def test_spop_in_scripts_takes_from_the_store_what_it_returns(
         "return redis.call('RANDOMKEY')",
     ],
 )
-def test_random_command_draws_again_in_a_script_and_in_a_pipeline_of_scripts(
+def test_random_commands_vary_within_a_script_and_across_pipelined_scripts(
     server: TCPServer, node: PromptNode, call: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)

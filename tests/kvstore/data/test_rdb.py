@@ -41,7 +41,7 @@ def peak_bytes_to_read(data: bytes) -> int:
 
 
 @pytest.mark.parametrize(("written", "value"), VALUES.items(), ids=lambda v: str(v[0]))
-def test_value_that_redis_wrote_is_read(written: bytes, value: RdbValue) -> None:
+def test_rdb_reader_decodes_values_written_by_redis(written: bytes, value: RdbValue) -> None:
     """Also what a newer form of the same value becomes here."""
     reader = RdbReader(written, _DECOMPRESSED_BYTES_MAX)
 
@@ -50,7 +50,7 @@ def test_value_that_redis_wrote_is_read(written: bytes, value: RdbValue) -> None
     assert read_value(RdbReader(write_value(value), _DECOMPRESSED_BYTES_MAX)) == value
 
 
-def test_value_with_something_that_modules_know_of_its_key_is_read() -> None:
+def test_rdb_reader_skips_module_metadata_of_a_key() -> None:
     written = b"\xf3\x02" + b"abcd\x02\x07\x00" + b"efgh\x05\x01x\x00" + b"\x00\x01v"
 
     assert read_value(RdbReader(written, _DECOMPRESSED_BYTES_MAX)) == b"v"
@@ -69,14 +69,14 @@ _elements = st.binary(max_size=80) | st.integers(-(2**63), 2**63 - 1).map(lambda
         lambda pairs: SortedSetValue(pairs.items())
     )
 )
-def test_value_comes_back(value: RdbValue) -> None:
+def test_value_round_trips_through_the_rdb_format(value: RdbValue) -> None:
     assert read_value(RdbReader(write_value(value), _DECOMPRESSED_BYTES_MAX)) == value
 
 
 @pytest.mark.parametrize(
     "size_bytes", [63, 64, 126, 127, 2**14 - 6, 2**14, 2**16, 2**21 - 6, 2**21]
 )
-def test_element_of_any_length_comes_back(size_bytes: int) -> None:
+def test_list_element_of_any_length_round_trips_through_the_rdb_format(size_bytes: int) -> None:
     """Its length has one byte or more, before it and behind it."""
     elements = [b"x" * size_bytes, b"y"]
 
@@ -87,7 +87,7 @@ def test_element_of_any_length_comes_back(size_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_damaged_value_is_read_or_refused(seed: int) -> None:
+def test_corrupt_rdb_value_causes_neither_a_crash_nor_a_large_allocation(seed: int) -> None:
     """Whatever it claims, there is no other error, and no list that would fill the memory."""
     rng = random.Random(seed)
     for written in VALUES:
@@ -100,9 +100,7 @@ def test_damaged_value_is_read_or_refused(seed: int) -> None:
 
 @pytest.mark.parametrize("kind", sorted({written[0] for written in VALUES}))
 @pytest.mark.parametrize("length", ["8000100000", "c3018000100000"], ids=["plain", "compressed"])
-def test_value_that_claims_a_million_elements_or_bytes_allocates_none(
-    kind: int, length: str
-) -> None:
+def test_rdb_reader_allocates_no_memory_for_a_huge_announced_length(kind: int, length: str) -> None:
     assert peak_bytes_to_read(bytes([kind]) + bytes.fromhex(length) + b"\x01a") < _PEAK_BYTES_MAX
 
 
@@ -123,7 +121,7 @@ def test_value_that_claims_a_million_elements_or_bytes_allocates_none(
         "",
     ],
 )
-def test_value_that_nothing_can_hold_is_refused(wrong: str) -> None:
+def test_rdb_reader_rejects_invalid_and_unsupported_values(wrong: str) -> None:
     with pytest.raises(RdbError):
         read_value(RdbReader(bytes.fromhex(wrong), decompress_budget=9))
 
@@ -136,7 +134,7 @@ def test_value_that_nothing_can_hold_is_refused(wrong: str) -> None:
         (b"\x00a", 2),  # gives less
     ],
 )
-def test_compressed_text_that_is_wrong_is_refused(data: bytes, size_bytes: int) -> None:
+def test_lzf_decompression_rejects_corrupt_data(data: bytes, size_bytes: int) -> None:
     """Its length is known beforehand, so it can't grow."""
     with pytest.raises(ValueError):
         lzf_decompress(data, size_bytes)

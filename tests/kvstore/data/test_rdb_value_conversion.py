@@ -46,7 +46,7 @@ _maps = st.dictionaries(_elements, _elements, min_size=1)
     )
     | st.lists(_elements, min_size=2, max_size=2).map(lambda pair: _stream(pair * 2))
 )
-def test_collection_comes_back_from_json(content: RdbValue) -> None:
+def test_collection_round_trips_through_json_export_and_import(content: RdbValue) -> None:
     """Also names that are no text, and fields that an entry has twice."""
     text = json.dumps({"key": "k", **to_json(content)}, allow_nan=False)
 
@@ -72,7 +72,7 @@ def _stream(elements: list[bytes]) -> StreamValue:
     ],
     ids=str,
 )
-def test_json_that_is_no_collection_is_refused(wrong: dict[str, object]) -> None:
+def test_json_import_rejects_a_malformed_collection(wrong: dict[str, object]) -> None:
     with pytest.raises(BadRequestError):
         from_json(*wrong.popitem())
 
@@ -87,7 +87,7 @@ def test_json_that_is_no_collection_is_refused(wrong: dict[str, object]) -> None
     ],
     ids=lambda content: type(content).__name__,
 )
-def test_large_collection_is_stored_in_chunks(
+def test_large_collection_is_imported_in_several_requests(
     content: ListValue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It expires when it should all the same."""

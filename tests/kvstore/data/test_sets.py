@@ -29,7 +29,7 @@ def members(store: KeyValueStore, key: bytes) -> set[Reply]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_sets_of_any_size_hold_what_those_of_python_do(seed: int) -> None:
+def test_set_commands_match_a_python_set_at_any_size(seed: int) -> None:
     rng = random.Random(seed)
     store, expected = new_store(), {key: set[bytes]() for key in KEYS}
     names = [b"%d" % number for number in range(rng.choice((5, 500, 5000)))]
@@ -96,7 +96,7 @@ def test_srandmember_can_return_every_member() -> None:
     assert set(found) == names
 
 
-def test_sadd_of_what_is_there_changes_nothing() -> None:
+def test_sadd_of_existing_members_does_not_advance_the_revision() -> None:
     """No revision: a client that watches the key may go on."""
     store = new_store()
     names = [b"%d" % number for number in range(1000)]

@@ -22,7 +22,7 @@ _SCORES = (-inf, -1e300, -2.5, -1.0, -5e-324, -0.0, 0.0, 5e-324, 0.1, 1.0, 2.0, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_sorted_set_holds_what_a_dict_does(seed: int) -> None:
+def test_sorted_set_behaves_like_a_dict_ordered_by_score(seed: int) -> None:
     rng = random.Random(seed)
     blocks, parts, expected = Blocks(17), (b"", b""), dict[bytes, float]()
     for step in range(rng.choice((30, 300, 3000))):
@@ -57,7 +57,7 @@ def test_sorted_set_holds_what_a_dict_does(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_names_are_found_at_any_size() -> None:
+def test_sorted_set_finds_lexicographic_ranks_at_any_size() -> None:
     """Also if the scores differ, as long as they rise with the names."""
     for count, step in ((5, 0), (5, 1), (1000, 0), (1000, 1)):
         members = SortedSet(Blocks(17))
@@ -70,7 +70,7 @@ def test_names_are_found_at_any_size() -> None:
         assert members.count_before(b"x") == count
 
 
-def test_sorted_set_when_filled_then_it_is_as_if_members_had_come_one_by_one() -> None:
+def test_bulk_filled_sorted_set_equals_one_built_member_by_member() -> None:
     pairs = [(b"%d" % number, _SCORES[number % len(_SCORES)]) for number in range(1000)]
     filled, other = SortedSet(Blocks(17)), SortedSet(Blocks(17))
     filled.fill(pairs)
@@ -93,7 +93,9 @@ _ARGS = {"key": "aabc", "score": range(99), "member": range(999), "count": range
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
+def test_sorted_set_writes_give_the_same_state_on_a_restarted_node(
+    tmp_path: Path, seed: int
+) -> None:
     """What a command does may depend on nothing that is not on the disk."""
     rng = random.Random(seed)
     store = new_store()
@@ -113,7 +115,7 @@ def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) 
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_range_by_score_sorts_its_block_once_and_again_after_a_change() -> None:
+def test_zrangebyscore_sorts_its_block_once_and_again_after_a_change() -> None:
     store = new_store()
     write_lines(store, "ZADD z 3 c 1 a 2 b")
     block_map._cached_sorted_names.cache_clear()

@@ -55,11 +55,11 @@ def _claim(store: KeyValueStore, idle_ms: int, after_ms: int) -> list[tuple[byte
         ("XNACK s g FAIL IDS 1 1", 8),
     ],
 )
-def test_only_new_options_need_the_new_level(line: str, level: int) -> None:
+def test_only_new_stream_options_require_upgraded_members(line: str, level: int) -> None:
     assert required_cluster_level(line.encode().split()) == level
 
 
-def test_claim_takes_the_longest_idle_entries_first(store: KeyValueStore) -> None:
+def test_xreadgroup_claim_takes_the_longest_idle_entries_first(store: KeyValueStore) -> None:
     _do(store, "XCLAIM s g c 0 1", after_ms=40)
 
     assert _claim(store, 100, after_ms=99) == [(b"4-0", 0, 0)]
@@ -67,7 +67,7 @@ def test_claim_takes_the_longest_idle_entries_first(store: KeyValueStore) -> Non
     assert _claim(store, 60, after_ms=101) == []
 
 
-def test_claim_is_not_misled_when_clocks_are_set(store: KeyValueStore) -> None:
+def test_xreadgroup_claim_is_unaffected_by_clock_jumps(store: KeyValueStore) -> None:
     _claim(store, 100, after_ms=0)
     _do(store, "CLOCK 600000")
 
@@ -75,7 +75,9 @@ def test_claim_is_not_misled_when_clocks_are_set(store: KeyValueStore) -> None:
     assert len(_claim(store, 100, after_ms=100)) == 4
 
 
-def test_restarted_node_claims_in_the_same_order(store: KeyValueStore, tmp_path: Path) -> None:
+def test_restarted_node_claims_stream_entries_in_the_same_order(
+    store: KeyValueStore, tmp_path: Path
+) -> None:
     _do(store, "XNACK s g FAIL IDS 2 3 1")
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -87,14 +89,16 @@ def test_restarted_node_claims_in_the_same_order(store: KeyValueStore, tmp_path:
 
 
 @pytest.mark.parametrize("end", ["XACK s g 1 2 3 4", "XDELEX s DELREF IDS 4 1 2 3 4"])
-def test_idle_index_keeps_no_row_of_an_acknowledged_entry(store: KeyValueStore, end: str) -> None:
+def test_acknowledged_stream_entry_is_removed_from_the_idle_time_index(
+    store: KeyValueStore, end: str
+) -> None:
     _claim(store, 0, after_ms=1)
     write_lines(store, "XNACK s g SILENT IDS 1 2", "XCLAIM s g c 0 3", end)
 
     assert {name[:1] for name in open_stream(store.keys, b"s").groups.names()} == {b"g", b"c", b"n"}
 
 
-def test_released_entries_stay_released_in_a_dump(store: KeyValueStore) -> None:
+def test_xnacked_entries_stay_unowned_after_dump_and_restore(store: KeyValueStore) -> None:
     _do(store, "XNACK s g FATAL IDS 1 2")
     dump = read_one(store, [b"DUMP", b"s"], NOW)
     assert isinstance(dump, bytes)
@@ -121,7 +125,7 @@ def test_released_entries_stay_released_in_a_dump(store: KeyValueStore) -> None:
         ),
     ],
 )
-def test_redis_replica_gets_commands_of_redis_7(
+def test_new_stream_commands_reach_a_redis_replica_as_redis_7_commands(
     store: KeyValueStore, line: str, effects: list[str]
 ) -> None:
     _do(store, "XACK s g 3")
@@ -132,7 +136,7 @@ def test_redis_replica_gets_commands_of_redis_7(
     assert [b" ".join(argv).decode() for argv in heard.take()] == effects
 
 
-def test_deletion_causes_the_event_xdel_and_a_release_none(store: KeyValueStore) -> None:
+def test_xackdel_and_xdelex_emit_an_xdel_event_but_xnack_emits_none(store: KeyValueStore) -> None:
     store.context.events = []
 
     write_lines(store, "XNACK s g FAIL IDS 1 1", "XACKDEL s g IDS 1 2", "XDELEX s IDS 1 3")
@@ -140,7 +144,9 @@ def test_deletion_causes_the_event_xdel_and_a_release_none(store: KeyValueStore)
     assert [event.name for event in store.context.events] == ["xdel", "xdel"]
 
 
-def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueStore) -> None:
+def test_blocked_xreadgroup_claim_computes_when_the_next_entry_is_claimable(
+    store: KeyValueStore,
+) -> None:
     _claim(store, 100, after_ms=0)
 
     with store.viewed_at(NOW + 30):
@@ -156,7 +162,7 @@ def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueS
         (900_000, "XCLAIM s g c 0 1 IDLE 899900"),
     ],
 )
-def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
+def test_blocked_xreadgroup_claim_gets_an_entry_that_becomes_idle_enough(
     clock: SteppedClock, server: TCPServer, node: PromptNode, idle_ms: int, cause: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -178,7 +184,7 @@ def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_claim_that_is_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) -> None:
+def test_xreadgroup_claim_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) -> None:
     with closing(trio.resp(trio.secondaries()[0])) as client:
         for line in (
             "XGROUP CREATE s g 0 MKSTREAM",
@@ -208,7 +214,7 @@ def test_claim_that_is_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) 
         ("XTRIM s MAXLEN 0 ACKED", 3),
     ],
 )
-def test_approximate_trimming_counts_pending_entries_against_its_limit(
+def test_approximate_acked_trimming_counts_pending_entries_against_its_limit(
     store: KeyValueStore, line: str, length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.data.stream.stream_commands._TRIMMED_MAX", 2)
@@ -220,7 +226,9 @@ def test_approximate_trimming_counts_pending_entries_against_its_limit(
 
 
 @pytest.mark.parametrize(("level", "entries_read"), [(8, 2), (9, 7)])
-def test_trim_past_a_group_leaves_the_lag_of_what_remains(level: int, entries_read: int) -> None:
+def test_consumer_group_lag_after_xtrim_counts_only_remaining_entries(
+    level: int, entries_read: int
+) -> None:
     """The count is in the state, so it stays as in 0.7.0 until all members are upgraded."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", *(f"XADD s {number} f v" for number in range(1, 8)))
@@ -232,7 +240,9 @@ def test_trim_past_a_group_leaves_the_lag_of_what_remains(level: int, entries_re
     assert read_one(store, b"XINFO GROUPS s".split(), NOW)[0][b"entries-read"] == entries_read
 
 
-def test_full_info_counts_the_released_entries_while_there_are_any(store: KeyValueStore) -> None:
+def test_xinfo_stream_full_shows_nacked_count_only_if_entries_are_nacked(
+    store: KeyValueStore,
+) -> None:
     def count() -> object:
         return read_one(store, b"XINFO STREAM s FULL".split(), NOW)[b"groups"][0].get(
             b"nacked-count"

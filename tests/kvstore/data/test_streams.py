@@ -27,7 +27,7 @@ def _id(rng: random.Random) -> int:
     return rng.getrandbits(rng.randrange(129))
 
 
-def test_packed_ids_are_in_the_order_of_ids() -> None:
+def test_packed_stream_ids_sort_in_numeric_order() -> None:
     rng = random.Random(1)
     ids = sorted({0, 1, ID_MAX, *(_id(rng) for _ in range(1000))})
     names = [*map(pack_id, ids)]
@@ -38,7 +38,7 @@ def test_packed_ids_are_in_the_order_of_ids() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_entries_are_those_that_a_list_has(seed: int) -> None:
+def test_stream_entries_match_a_python_list_under_appends_and_deletes(seed: int) -> None:
     """Whatever their names and values are, and whichever are deleted."""
     rng = random.Random(seed)
     texts = (b"", b"name", b"age", b"\xfd\xfe\xff", b"x" * 600)
@@ -77,7 +77,7 @@ _WRITES = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
+def test_stream_writes_give_the_same_state_on_a_restarted_node(tmp_path: Path, seed: int) -> None:
     """What a command does may depend on nothing that is not on the disk."""
     rng = random.Random(seed)
     ids = [f"{NOW}-{number}" for number in range(900)]
@@ -101,7 +101,7 @@ def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) 
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_new_entry_leaves_the_row_of_its_stream_alone() -> None:
+def test_xadd_does_not_rewrite_the_stream_header() -> None:
     """A row that stays the same is quickly written, however many groups and layouts are in it."""
     store = new_store()
     write(store, b"XADD", b"a", b"*", b"field", b"x" * 5000)
@@ -113,7 +113,7 @@ def test_new_entry_leaves_the_row_of_its_stream_alone() -> None:
     put.assert_not_called()
 
 
-def test_count_of_all_entries_goes_on_beyond_the_highest_that_a_client_sets() -> None:
+def test_stream_entries_added_counter_can_exceed_the_signed_64_bit_maximum() -> None:
     """Every node would fail permanently if a log entry could not be applied."""
     store = new_store()
     write(store, b"XADD", b"a", b"1-1", b"field", b"x")
@@ -127,14 +127,14 @@ def test_count_of_all_entries_goes_on_beyond_the_highest_that_a_client_sets() ->
     assert write(store, b"RESTORE", b"b", b"0", stream) is OK
 
 
-def test_entries_of_one_millisecond_get_ids_that_rise() -> None:
+def test_xadd_generates_increasing_ids_within_one_millisecond() -> None:
     store = new_store()
     ids = [write(store, b"XADD", b"s", b"*", b"a", b"1") for _ in range(3)]
 
     assert ids == [b"%d-%d" % (NOW, number) for number in range(3)]
 
 
-def test_approximate_trimming_removes_as_many_as_redis_does() -> None:
+def test_approximate_xtrim_removes_as_many_entries_as_redis() -> None:
     """Its own tests ask for these numbers. Long entries take much memory, so they go at once."""
     store = new_store()
     write_lines(store, *["XADD s MAXLEN ~ 555 * item 1"] * 1000)
@@ -174,7 +174,7 @@ def idle_ms(store: KeyValueStore, now_ms: int) -> list[object]:
 
 
 @pytest.mark.parametrize("step_ms", [-TEN_MINUTES_MS, TEN_MINUTES_MS])
-def test_work_of_a_dead_consumer_when_clocks_are_set_then_is_claimed_in_time(
+def test_xautoclaim_claims_idle_entries_on_time_despite_clock_jumps(
     tmp_path: Path, step_ms: int
 ) -> None:
     """Neither at once nor ten minutes later. A node that restarts knows the same."""
@@ -192,14 +192,14 @@ def test_work_of_a_dead_consumer_when_clocks_are_set_then_is_claimed_in_time(
 
 
 @pytest.mark.parametrize("option", ["IDLE 3000", f"TIME {NOW - 3000}"])
-def test_idle_time_that_xclaim_sets_goes_on_while_clocks_are_set(option: str) -> None:
+def test_idle_time_set_by_xclaim_is_unaffected_by_clock_jumps(option: str) -> None:
     store = store_with_work()
     write_lines(store, f"XCLAIM s g bob 0 1-1 {option} RETRYCOUNT 7", "CLOCK -600000")
 
     assert read_at(store, "XPENDING s g - + 1", NOW + 5) == [[b"1-1", b"bob", 3005, 7]]
 
 
-def test_stream_that_is_restored_has_the_times_that_it_had() -> None:
+def test_stream_delivery_times_survive_dump_and_restore() -> None:
     """In Unix time, as Redis has them, and whatever the other cluster's own time is."""
     day_ms, store, other = 86_400_000, store_with_work(), KeyValueStore()
     write(store, *f"XCLAIM s g bob 0 1-1 TIME {NOW - 3000}".encode().split())
@@ -216,7 +216,7 @@ def test_stream_that_is_restored_has_the_times_that_it_had() -> None:
     assert idle_ms(other, NOW - day_ms + 5) == idle_ms(store, NOW + 5) == [3005, 5, 5, 5]
 
 
-def test_times_that_no_clock_shows_do_no_harm() -> None:
+def test_stream_with_extreme_delivery_times_can_be_dumped_and_restored() -> None:
     """RESTORE and XCLAIM accept them. Every node would fail permanently if DUMP could not write them."""
     store = store_with_work()
     write_lines(store, "CLOCK 5000", "XCLAIM s g bob 0 1-1 TIME 0")
@@ -234,7 +234,9 @@ def test_times_that_no_clock_shows_do_no_harm() -> None:
             assert write(store, b"RESTORE", b"copy", b"0", dump, b"REPLACE") is OK
 
 
-def test_times_of_an_older_version_are_understood_when_the_level_has_risen(tmp_path: Path) -> None:
+def test_stream_idle_times_from_an_older_version_stay_valid_after_an_upgrade(
+    tmp_path: Path,
+) -> None:
     """Until then a member of 0.5.0 has the same state, to the last bit."""
     store = store_with_work(level=6)
     write_lines(store, "CLOCK -600000", "XCLAIM s g bob 0 1-2 TIME 5 FORCE")
@@ -252,7 +254,7 @@ def test_times_of_an_older_version_are_understood_when_the_level_has_risen(tmp_p
 
 
 @pytest.mark.parametrize(("key", "is_cached"), [(b"s", True), (b"s" * 1000, False)])
-def test_request_that_a_consumer_repeats_is_parsed_once_if_it_is_short(
+def test_parsed_xreadgroup_request_is_cached_only_if_it_is_short(
     key: bytes, *, is_cached: bool
 ) -> None:
     argv = [b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", key, b">"]

@@ -35,7 +35,7 @@ def names_of(rng: random.Random, count: int) -> list[bytes]:
         (b"ZADD", b"ZMSCORE", b"ZSCORE"),
     ],
 )
-def test_lookup_of_many_names_is_that_of_each(
+def test_hmget_smismember_and_zmscore_match_single_lookups(
     add: bytes, many: bytes, one: bytes, size: int
 ) -> None:
     rng, store = random.Random(size), new_store()
@@ -54,7 +54,7 @@ def test_lookup_of_many_names_is_that_of_each(
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("lowest", [0.0, -math.inf])
-def test_ranges_and_scans_have_the_scores_that_were_set(lowest: float, size: int) -> None:
+def test_zrange_and_zscan_return_the_exact_scores(lowest: float, size: int) -> None:
     rng, store = random.Random(size), new_store()
     scores = {
         name: rng.choice((lowest, math.inf, 5e-324, rng.uniform(max(lowest, -9), 9)))
@@ -73,7 +73,9 @@ def test_ranges_and_scans_have_the_scores_that_were_set(lowest: float, size: int
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("score_step", [0, 1])
-def test_range_by_name_begins_at_that_name(score_step: int, size: int) -> None:
+def test_zrangebylex_and_zlexcount_split_exactly_at_the_given_member(
+    score_step: int, size: int
+) -> None:
     store, names = new_store(), sorted(names_of(random.Random(size), size))
     scored = ((b"%d" % (rank * score_step - 3), name) for rank, name in enumerate(names))
     write(store, b"ZADD", b"z", *(arg for pair in scored for arg in pair))
@@ -91,7 +93,9 @@ def test_range_by_name_begins_at_that_name(score_step: int, size: int) -> None:
         (b"9223372036854775808", False),
     ],
 )
-def test_set_is_sorted_only_if_all_members_are_integers(member: bytes, is_integer: bool) -> None:
+def test_smembers_is_sorted_only_if_all_members_are_integers(
+    member: bytes, is_integer: bool
+) -> None:
     store, members = new_store(), [b"30", b"4", member]
     write(store, b"SADD", b"set", *members)
 
@@ -100,7 +104,7 @@ def test_set_is_sorted_only_if_all_members_are_integers(member: bytes, is_intege
 
 @pytest.mark.parametrize("expiry", [b"PX", b"PXAT"])
 @pytest.mark.parametrize("command", ["MGET", "KEYS", "SCAN"])
-def test_read_of_many_keys_never_has_an_expired_one(command: str, expiry: bytes) -> None:
+def test_mget_keys_and_scan_never_return_an_expired_key(command: str, expiry: bytes) -> None:
     store, names = new_store(), [b"key:%d" % number for number in range(30)]
     write(store, b"MSET", *(arg for name in names for arg in (name, name)))
     write(store, b"SET", names[7], names[7], expiry, b"%d" % (10 if expiry == b"PX" else NOW + 10))
@@ -122,7 +126,7 @@ def test_read_of_many_keys_never_has_an_expired_one(command: str, expiry: bytes)
         found(NOW + 10)
 
 
-def test_mget_of_many_keys_takes_repeats_long_values_and_other_types() -> None:
+def test_mget_of_many_keys_handles_duplicates_long_values_and_other_types() -> None:
     store = new_store()
     values = {b"%d" % number: b"v" * 100 * number for number in range(20)}
     write(store, b"MSET", *(arg for pair in values.items() for arg in pair))
@@ -132,7 +136,7 @@ def test_mget_of_many_keys_takes_repeats_long_values_and_other_types() -> None:
         assert read(store, b"MGET", *names) == [*map(values.get, names)]
 
 
-def test_size_of_a_reply_that_was_read_is_not_computed_again() -> None:
+def test_size_of_a_read_reply_is_computed_only_once() -> None:
     store, results = new_store(), list[Result]()
     write(store, b"RPUSH", b"list", b"abc", b"de")
     store.read_commands([[b"LRANGE", b"list", b"0", b"-1"]], NOW, results)

@@ -105,7 +105,7 @@ def make_due(store: redis.Redis) -> None:
 # ---- What Django's page says -------------------------------------------------------------------
 
 
-def test_task_is_done_then_its_result_shows_it(backend: TaskBackend) -> None:
+def test_successful_django_task_records_its_return_value(backend: TaskBackend) -> None:
     result = add.enqueue(1, 2)
     assert (result.status, result.attempts, result.args) == ("READY", 0, [1, 2])
     assert result.task == add
@@ -118,7 +118,7 @@ def test_task_is_done_then_its_result_shows_it(backend: TaskBackend) -> None:
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
 
 
-def test_coroutines_enqueue_ask_and_are_tasks_too(backend: TaskBackend) -> None:
+def test_async_django_task_can_be_enqueued_run_and_queried(backend: TaskBackend) -> None:
     result = async_to_sync(greet.aenqueue)(name="Ada")
 
     work(backend)
@@ -126,7 +126,7 @@ def test_coroutines_enqueue_ask_and_are_tasks_too(backend: TaskBackend) -> None:
     assert async_to_sync(greet.aget_result)(result.id).return_value == {"said": "Hello, Ada"}
 
 
-def test_task_fails_then_its_result_has_the_error(backend: TaskBackend) -> None:
+def test_failed_django_task_records_its_exception(backend: TaskBackend) -> None:
     """It is not tried again. What JSON can't hold is an error too."""
     results = [divide.enqueue(0), make_object.enqueue()]
 
@@ -141,7 +141,7 @@ def test_task_fails_then_its_result_has_the_error(backend: TaskBackend) -> None:
     assert "1 / number" in errors[0].traceback
 
 
-def test_tasks_are_done_by_priority_then_by_age(backend: TaskBackend) -> None:
+def test_django_tasks_run_by_priority_and_then_by_age(backend: TaskBackend) -> None:
     """Over all queues of the worker."""
     tasks = [*(add.using(priority=priority) for priority in (0, -100, 7)), greet, add]
     results = [task.enqueue(*([] if task.func is add.func else ["Ada"])) for task in tasks]
@@ -154,7 +154,9 @@ def test_tasks_are_done_by_priority_then_by_age(backend: TaskBackend) -> None:
     assert turns == [["2"], ["4"], ["0"], ["1"], ["3"]]
 
 
-def test_task_waits_until_run_after(backend: TaskBackend, store: redis.Redis) -> None:
+def test_django_task_waits_until_its_run_after_time(
+    backend: TaskBackend, store: redis.Redis
+) -> None:
     """A time in the past causes no wait."""
     now = datetime.now(UTC)
     late, soon = (add.using(run_after=now + timedelta(days=days)).enqueue(1) for days in (1, -1))
@@ -167,14 +169,14 @@ def test_task_waits_until_run_after(backend: TaskBackend, store: redis.Redis) ->
     assert backend.get_result(late.id).status == "SUCCESSFUL"
 
 
-def test_worker_leaves_other_queues_alone(backend: TaskBackend) -> None:
+def test_django_worker_takes_tasks_only_from_its_own_queues(backend: TaskBackend) -> None:
     greet.enqueue("Ada")
 
     assert not backend.run_next(["default"], "worker-1")
     assert backend.run_next(["email"], "worker-1")
 
 
-def test_new_tasks_wake_a_worker(backend: TaskBackend, store: redis.Redis) -> None:
+def test_enqueuing_django_tasks_wakes_a_worker(backend: TaskBackend, store: redis.Redis) -> None:
     """While all workers are busy, only one call to wake remains."""
     wake = "django-tasks:default:wake:default"
     for _ in range(3):
@@ -186,7 +188,7 @@ def test_new_tasks_wake_a_worker(backend: TaskBackend, store: redis.Redis) -> No
     assert store.llen(wake) == 0
 
 
-def test_outcome_is_kept_for_a_day(backend: TaskBackend, store: redis.Redis) -> None:
+def test_django_task_result_expires_after_a_day(backend: TaskBackend, store: redis.Redis) -> None:
     """A task that waits is kept without end."""
     key = f"django-tasks:default:task:{add.enqueue().id}"
     assert store.ttl(key) == -1
@@ -196,7 +198,7 @@ def test_outcome_is_kept_for_a_day(backend: TaskBackend, store: redis.Redis) -> 
     assert 86300 < store.ttl(key) <= 86400
 
 
-def test_result_that_nobody_knows_then_django_says_so(backend: TaskBackend) -> None:
+def test_unknown_django_task_id_raises_task_result_does_not_exist(backend: TaskBackend) -> None:
     with pytest.raises(TaskResultDoesNotExist):
         add.get_result("unknown")
 
@@ -204,7 +206,7 @@ def test_result_that_nobody_knows_then_django_says_so(backend: TaskBackend) -> N
 # ---- Workers and nodes that die ----------------------------------------------------------------
 
 
-def test_worker_dies_then_another_begins_the_task_again(
+def test_django_task_of_a_dead_worker_is_retried_after_its_lease_expires(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
     """When the lease has ended, and not before."""
@@ -221,7 +223,9 @@ def test_worker_dies_then_another_begins_the_task_again(
     assert result.started_at < result.last_attempted_at
 
 
-def test_lease_is_renewed_while_the_task_runs(backend: TaskBackend, store: redis.Redis) -> None:
+def test_django_task_lease_is_renewed_while_the_task_runs(
+    backend: TaskBackend, store: redis.Redis
+) -> None:
     """It then lasts as long as at first."""
     add.enqueue()
     taken = take(backend, "worker-1")
@@ -235,7 +239,7 @@ def test_lease_is_renewed_while_the_task_runs(backend: TaskBackend, store: redis
     assert float(end_ms) >= began_s * 1000 + 300
 
 
-def test_two_workers_have_done_a_task_then_the_first_outcome_counts(
+def test_first_result_wins_when_two_workers_finish_the_same_django_task(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
     """The first one was believed dead, and was only slow."""
@@ -253,7 +257,7 @@ def test_two_workers_have_done_a_task_then_the_first_outcome_counts(
     assert not backend.run_next(QUEUES, "worker-3")
 
 
-def test_slow_worker_ends_before_another_has_begun_then_none_begins(
+def test_django_task_finished_after_its_lease_expired_is_not_run_again(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
     """Its lease has ended, and the task waits for a worker again."""
@@ -272,7 +276,7 @@ def test_slow_worker_ends_before_another_has_begun_then_none_begins(
 @pytest.mark.parametrize(
     "error", [redis.ConnectionError("closed"), redis.ResponseError("UNKNOWN nobody saw it commit")]
 )
-def test_reply_is_lost_then_the_task_is_there_once(
+def test_django_task_is_enqueued_once_despite_a_lost_reply(
     backend: TaskBackend, error: redis.RedisError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even if the first request is only done after a worker has done the task."""
@@ -295,7 +299,7 @@ def test_reply_is_lost_then_the_task_is_there_once(
     assert not backend.run_next(QUEUES, "worker-1")
 
 
-def test_node_is_dead_then_the_next_one_is_asked(store: redis.Redis, url: str) -> None:
+def test_django_backend_skips_a_dead_node(store: redis.Redis, url: str) -> None:
     with closing(socket.socket()) as dead:
         dead.bind(("127.0.0.1", 0))  # and does not listen
         port = dead.getsockname()[1]
@@ -342,7 +346,7 @@ def refusing_node(error: str) -> Iterator[str]:
         "MASTERDOWN Link with MASTER is down",
     ],
 )
-def test_node_does_not_serve_then_producer_and_worker_ask_the_next_one(
+def test_django_backend_tries_the_next_node_after_an_unavailability_error(
     store: redis.Redis, url: str, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every request begins at that node, the transaction that stores the outcome too."""
@@ -359,7 +363,7 @@ def test_node_does_not_serve_then_producer_and_worker_ask_the_next_one(
 
 
 @pytest.mark.parametrize("error", ["OOM command not allowed", "NOPERM no", "ERR syntax error"])
-def test_error_that_every_node_would_give_is_raised(
+def test_django_backend_raises_an_error_that_every_node_would_give(
     store: redis.Redis, url: str, error: str
 ) -> None:
     with refusing_node(error) as refusing, settings(refusing, url):
@@ -368,7 +372,9 @@ def test_error_that_every_node_would_give_is_raised(
         tasks._nodes(refusing, url)[0].close()
 
 
-def test_no_node_answers_then_the_error_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_django_backend_raises_connection_error_if_no_node_answers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with closing(socket.socket()) as dead:
         dead.bind(("127.0.0.1", 0))
         with settings(f"redis://127.0.0.1:{dead.getsockname()[1]}"):
@@ -380,7 +386,7 @@ def test_no_node_answers_then_the_error_says_so(monkeypatch: pytest.MonkeyPatch)
 # ---- Mistakes ----------------------------------------------------------------------------------
 
 
-def test_login_is_wrong_then_no_other_attempt_is_made(
+def test_django_backend_does_not_retry_a_wrong_password(
     store: redis.Redis, url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with settings(url.replace("://", "://nobody:wrong@")), pytest.raises(redis.AuthenticationError):
@@ -388,13 +394,13 @@ def test_login_is_wrong_then_no_other_attempt_is_made(
     assert "a node gave no answer" not in caplog.text
 
 
-def test_task_that_no_worker_could_find_is_refused(backend: TaskBackend) -> None:
+def test_django_task_that_workers_cannot_import_is_refused_at_enqueue(backend: TaskBackend) -> None:
     """Its name leads to the function itself."""
     with pytest.raises(ValueError, match="plain is no task"):
         misnamed.enqueue()
 
 
-def test_worker_does_not_know_the_task_then_its_result_says_so(
+def test_django_task_unknown_to_the_worker_fails_with_import_error(
     backend: TaskBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a deployment that has removed it."""
@@ -410,13 +416,15 @@ def test_worker_does_not_know_the_task_then_its_result_says_so(
 @pytest.mark.parametrize(
     "options", [{}, {"nodes": []}, {"nodes": "redis://127.0.0.1"}, {"nodes": ["127.0.0.1:6379"]}]
 )
-def test_check_finds_options_without_urls(options: dict[str, object]) -> None:
+def test_django_system_check_reports_missing_or_invalid_node_urls(
+    options: dict[str, object],
+) -> None:
     backend = TaskBackend("default", {"OPTIONS": options})
 
     assert [error.id for error in backend.check()] == ["kvstore.E001"]
 
 
-def test_check_asks_no_node() -> None:
+def test_django_system_check_connects_to_no_node() -> None:
     """It runs before each command, also where there is no store."""
     with socket.create_server(("127.0.0.1", 0)) as node:
         with settings(f"redis://:password@127.0.0.1:{node.getsockname()[1]}/2"):
@@ -426,12 +434,12 @@ def test_check_asks_no_node() -> None:
             node.accept()
 
 
-def test_worker_refuses_queues_that_its_backend_lacks(backend: TaskBackend) -> None:
+def test_django_worker_rejects_an_unknown_queue_name(backend: TaskBackend) -> None:
     with pytest.raises(CommandError, match="default, email"):
         call_command("kv_worker", "emial")
 
 
-def test_worker_is_stopped_while_no_node_answers_then_it_exits(
+def test_django_worker_exits_on_sigterm_while_no_node_answers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(TaskBackend, "patience_s", 0)
@@ -467,7 +475,7 @@ def worker(nodes: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_primary_and_a_worker_are_killed_then_every_task_is_done(tmp_path: Path) -> None:
+def test_all_django_tasks_finish_after_the_primary_and_a_worker_are_killed(tmp_path: Path) -> None:
     """The workers know all nodes, and one of them begins with the primary."""
     notes = tmp_path / "notes"
     notes.touch()
@@ -509,7 +517,7 @@ def _is_done(result: Any) -> bool:
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.14"])
-def test_extra_when_it_allows_django_5_then_brings_its_tasks_on_every_python(python: str) -> None:
+def test_django_extra_installs_django_tasks_on_every_python_version(python: str) -> None:
     """Django 6 has them itself, but pip can't ask for Django's version."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = map(Requirement, project["optional-dependencies"]["django"])
@@ -520,7 +528,7 @@ def test_extra_when_it_allows_django_5_then_brings_its_tasks_on_every_python(pyt
 
 
 @pytest.mark.slow
-def test_worker_when_django_5_has_no_tasks_then_says_what_to_install() -> None:
+def test_kv_worker_on_django_5_without_django_tasks_says_what_to_install() -> None:
     """A subprocess, because this one has them."""
     program = """
 import sys

@@ -108,7 +108,7 @@ PIPELINES: dict[str, dict[str, str]] = {
 @pytest.mark.parametrize("pieces", ["together", "apart", "cut"])
 @pytest.mark.parametrize("name", PIPELINES)
 @pytest.mark.slow
-def test_replies_when_requests_come_together_or_apart_are_the_same(
+def test_pipelined_requests_get_the_same_replies_as_separate_ones(
     server: TCPServer, node: PromptNode, name: str, pieces: str
 ) -> None:
     """Each request sees what those before it have done, and fails alone."""
@@ -135,7 +135,7 @@ def test_replies_when_requests_come_together_or_apart_are_the_same(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [STEPS_LEVEL, PROGRAM.level])
-def test_reads_between_writes_share_their_entry(
+def test_reads_between_pipelined_writes_share_the_log_entry_of_the_writes(
     server: TCPServer, node: PromptNode, level: int
 ) -> None:
     """To wait for each write before the next read would take thirty times as long as writes alone.
@@ -164,7 +164,7 @@ def test_reads_between_writes_share_their_entry(
     assert len(logged) == 200 + 1
 
 
-def test_transaction_whose_end_has_not_come_yet_then_it_goes_with_what_follows(
+def test_transaction_split_across_packets_shares_a_log_entry_with_the_next(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A long pipeline arrives in chunks. Queuing what is at a boundary would take an entry per chunk."""
@@ -181,7 +181,7 @@ def test_transaction_whose_end_has_not_come_yet_then_it_goes_with_what_follows(
     assert len(node.entries) - before == 2
 
 
-def test_client_waits_for_the_reply_to_multi_before_it_sends_the_rest_then_it_gets_that(
+def test_multi_is_answered_before_the_rest_of_the_transaction_arrives(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -207,7 +207,7 @@ class _Counted(list[list[bytes]]):
 
 
 @pytest.mark.parametrize(("muted", "reply"), [(0, b"+PONG\r\n"), (math.inf, b"")])
-def test_many_requests_that_go_one_by_one_then_the_others_are_not_copied_for_each(
+def test_long_pipeline_of_pings_is_not_copied_for_each_command(
     server: TCPServer, muted: float, reply: bytes
 ) -> None:
     """A pipeline of 100,000 PINGs took 11 s."""
@@ -222,7 +222,7 @@ def test_many_requests_that_go_one_by_one_then_the_others_are_not_copied_for_eac
 
 
 @pytest.mark.parametrize("error", [NoLeaderError(), OutcomeUnknownError("leadership was lost")])
-def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
+def test_mixed_pipeline_waits_for_a_missing_primary_at_most_once(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """Neither is each write tried alone: to look for the others each time takes minutes in all."""
@@ -249,7 +249,7 @@ def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
     assert clock_s[0] == (0 if is_unknown else PRIMARY_WAIT_S)
 
 
-def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_primary_again(
+def test_writes_pipelined_after_a_refused_one_fail_even_if_a_primary_returns(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client's requests are executed in order. The next pipeline starts afresh."""
@@ -266,7 +266,7 @@ def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_prima
     assert later == [b"+OK\r\n", b"+PONG\r\n"] * 2
 
 
-def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_its_own_answer(
+def test_read_of_an_expired_key_does_not_inherit_an_earlier_requests_error(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """Such a read begins on the loop, and is left to a thread that may wait."""
@@ -283,7 +283,7 @@ def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_i
     client.expect("$-1")
 
 
-def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_done(
+def test_stopping_node_finishes_a_pipeline_that_it_has_already_received(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another node leads by then, and this one forwards the writes. The client has not left."""
@@ -307,7 +307,7 @@ def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_
 
 
 @pytest.mark.parametrize("wire_protocol", ["lines", "resp"])
-def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
+def test_node_local_commands_are_answered_after_a_write_found_no_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, wire_protocol: str
 ) -> None:
     """``nc`` would wait for ever after a QUIT that is refused. And SELECT must not be left out."""
@@ -333,7 +333,7 @@ def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
     assert answers.endswith(b'"OK"}\n' if wire_protocol == "lines" else b"+OK\r\n")
 
 
-def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_than_reads(
+def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Caches are notified of each key this way. A notified client can read the change."""
@@ -353,7 +353,7 @@ def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_t
     assert len(node.entries) - before == 2
 
 
-def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_proposed_again(
+def test_pipelined_writes_with_an_unknown_outcome_are_not_proposed_again(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It may be done."""
@@ -386,7 +386,7 @@ def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_propo
     ],
     ids=["get", "several reads", "with a call", "transaction", "script"],
 )
-def test_read_before_a_write_that_is_applied_but_unknown_then_it_does_not_see_that_write(
+def test_pipelined_read_never_sees_a_later_write_whose_outcome_is_unknown(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, lines: dict[str, str]
 ) -> None:
     """The entry commits just after its proposal has timed out."""
@@ -410,7 +410,7 @@ def test_read_before_a_write_that_is_applied_but_unknown_then_it_does_not_see_th
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who_sends", ["client-N", "after a batch", "outbox"])
-def test_pipeline_when_all_is_sent_before_a_reply_is_read_then_it_goes_through(
+def test_pipeline_larger_than_the_socket_buffers_does_not_deadlock(
     server: TCPServer, node: PromptNode, who_sends: str
 ) -> None:
     """Most libraries do that. Here neither requests nor replies fit into the buffers of a connection."""
@@ -475,7 +475,7 @@ def start(
 
 
 @pytest.mark.parametrize("level", [1, USERS_LEVEL, PROGRAM.level])
-def test_writes_of_several_clients_then_each_gets_its_own_results(
+def test_each_client_in_a_write_batch_gets_its_own_replies(
     server: TCPServer,
     node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
@@ -492,7 +492,7 @@ def test_writes_of_several_clients_then_each_gets_its_own_results(
     assert counts == ([1] * 5 if level == 1 else [5])
 
 
-def test_writes_when_the_leadership_is_lost_then_no_client_believes_that_they_are_done(
+def test_every_client_in_a_write_batch_gets_unknown_when_leadership_is_lost(
     server: TCPServer, node: PromptNode, clients: list[tuple[ClientConnection, socket.socket]]
 ) -> None:
     """They may be: the next primary may have their entry."""
@@ -504,7 +504,7 @@ def test_writes_when_the_leadership_is_lost_then_no_client_believes_that_they_ar
         assert [reply.split()[0] for reply in replies] == [b"-UNKNOWN"] * len(lines)
 
 
-def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
+def test_queued_read_is_authorized_again_after_an_acl_change(
     server: TCPServer,
     node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
@@ -530,7 +530,7 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
     assert early.state is ConnectionState.RETURNED
 
 
-def test_read_when_users_change_while_it_is_checked_then_admitted_again(
+def test_read_is_authorized_again_if_acls_change_during_its_check(
     server: TCPServer,
     node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
@@ -554,7 +554,7 @@ def test_read_when_users_change_while_it_is_checked_then_admitted_again(
     assert clients[0][0].state is ConnectionState.RETURNED
 
 
-def test_writes_when_refused_for_a_moment_then_done_once(
+def test_briefly_refused_writes_are_retried_and_executed_once(
     server: TCPServer, node: PromptNode
 ) -> None:
     """What was not proposed may be tried again."""
@@ -567,7 +567,7 @@ def test_writes_when_refused_for_a_moment_then_done_once(
     assert node.refusals == 0
 
 
-def test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done(
+def test_fast_path_at_maxmemory_refuses_writes_except_deletions(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -586,7 +586,7 @@ def test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_
         assert replies.readline() == b"+OK\r\n"  # there is free memory again
 
 
-def test_command_that_may_write_goes_to_the_log_only_with_the_option_for_it(
+def test_sort_and_bitfield_reach_the_log_only_with_a_write_option(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -598,7 +598,7 @@ def test_command_that_may_write_goes_to_the_log_only_with_the_option_for_it(
     assert [argv[0] for argv in logged] == [b"RPUSH", b"SORT"]
 
 
-def test_group_is_read_by_the_fast_path_unless_the_client_may_block() -> None:
+def test_xreadgroup_takes_the_fast_path_unless_it_may_block() -> None:
     request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
 
     assert (
@@ -610,7 +610,7 @@ def test_group_is_read_by_the_fast_path_unless_the_client_may_block() -> None:
     )
 
 
-def test_read_that_needs_a_level_goes_through_admission() -> None:
+def test_read_that_requires_upgraded_members_does_not_take_the_fast_path() -> None:
     """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""
@@ -622,7 +622,7 @@ def test_read_that_needs_a_level_goes_through_admission() -> None:
     st.sampled_from(sorted(registry.SPECS_BY_NAME)),
     st.lists(st.binary(max_size=9), max_size=4),
 )
-def test_request_on_the_fast_path_has_nothing_left_to_check(
+def test_fast_path_accepts_only_requests_that_pass_full_validation(
     session: str, name: bytes, args: list[bytes]
 ) -> None:
     argv = [*session.encode().split(), name, *args]

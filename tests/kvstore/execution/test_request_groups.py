@@ -48,7 +48,7 @@ def together(client: redis.Redis, *requests: Sequence[object]) -> list[Any]:
         return pipeline.execute(raise_on_error=False)
 
 
-def test_messages_of_scripts_and_of_requests_between_them_keep_their_order(
+def test_pipelined_publishes_from_scripts_and_commands_keep_their_order(
     client: redis.Redis,
 ) -> None:
     publish = "return redis.call('PUBLISH', 'news', ARGV[1])"
@@ -72,7 +72,7 @@ def test_messages_of_scripts_and_of_requests_between_them_keep_their_order(
     assert [message and message["data"] for message in heard] == [*map(str, range(10))]
 
 
-def test_requests_beside_scripts_when_none_can_run_then_they_are_done(
+def test_commands_pipelined_with_scripts_still_run_if_lua_is_unavailable(
     client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def check() -> None:
@@ -106,7 +106,7 @@ def test_requests_beside_scripts_when_none_can_run_then_they_are_done(
 LARGE = "EVAL", f"return string.rep('x', {SCRIPT_BATCH_BYTES_MAX + 1})", 0
 
 
-def test_requests_behind_a_step_that_ends_their_script_request_are_done_and_counted_once(
+def test_commands_after_a_script_with_a_huge_reply_run_and_are_counted_once(
     client: redis.Redis, node: PromptNode
 ) -> None:
     block = LARGE, ("MULTI",), ("INCR", "n"), ("EXEC",), ("INCR", "n"), ("GET", "n")
@@ -130,7 +130,7 @@ def test_requests_behind_a_step_that_ends_their_script_request_are_done_and_coun
     assert calls["cmdstat_incr"] == 6
 
 
-def test_scripts_that_take_long_then_each_request_continues_where_the_last_one_ended(
+def test_pipeline_of_slow_scripts_does_not_grow_the_call_stack(
     client: redis.Redis, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To begin another one within the last one would overflow Python's stack."""
@@ -158,7 +158,7 @@ MULTI, EXEC = ("MULTI",), ("EXEC",)
 
 
 @pytest.mark.parametrize("way", ["alone", "in a transaction"])
-def test_script_that_never_ends_then_it_alone_fails(
+def test_script_timeout_does_not_fail_the_rest_of_its_pipeline(
     client: redis.Redis, server: TCPServer, way: str
 ) -> None:
     server.service.scripts.script_s_max = 0.2
@@ -182,7 +182,9 @@ def runs(server: TCPServer, name: str) -> bool:
     return took_s > 0 and argv[0] == name.encode()
 
 
-def test_script_that_is_killed_then_it_alone_fails(client: redis.Redis, server: TCPServer) -> None:
+def test_script_kill_does_not_fail_the_rest_of_the_pipeline(
+    client: redis.Redis, server: TCPServer
+) -> None:
     with ThreadPoolExecutor(1) as threads:
         replies = threads.submit(together, client, ("INCR", "n"), SCRIPT, ENDLESS, SCRIPT)
         eventually(lambda: runs(server, "EVAL"), "it takes long")
@@ -193,7 +195,7 @@ def test_script_that_is_killed_then_it_alone_fails(client: redis.Redis, server: 
     assert "killed by user with SCRIPT KILL. Nothing of it was done" in str(killed)
 
 
-def test_function_amid_scripts_that_is_killed_by_its_own_kind(
+def test_function_pipelined_between_scripts_is_killed_only_by_function_kill(
     client: redis.Redis, server: TCPServer
 ) -> None:
     """What else has come with it does not count."""
@@ -210,7 +212,7 @@ def test_function_amid_scripts_that_is_killed_by_its_own_kind(
         assert [replies.result()[at] for at in (0, 2)] == [1, 2]
 
 
-def test_writes_when_memory_is_used_up_then_those_that_free_some_are_done(
+def test_pipeline_with_scripts_at_maxmemory_refuses_writes_except_deletions(
     client: redis.Redis,
 ) -> None:
     client.set("a", "x" * 1000)

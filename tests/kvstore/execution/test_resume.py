@@ -169,7 +169,7 @@ BATCHES = {
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_executed_batch_is_replayed_with_its_original_replies(connect, name):
+def test_resuming_an_executed_batch_returns_its_original_replies(connect, name):
     lines, replies = BATCHES[name]
     first = connect()
     batch = Batch(first, *lines)
@@ -181,7 +181,7 @@ def test_executed_batch_is_replayed_with_its_original_replies(connect, name):
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_first_attempt_that_arrives_late_does_nothing(connect, name):
+def test_original_batch_arriving_after_its_resume_is_not_executed(connect, name):
     lines, replies = BATCHES[name]
     late, other = connect(), connect()
     batch = Batch(late, *lines)
@@ -192,7 +192,7 @@ def test_first_attempt_that_arrives_late_does_nothing(connect, name):
     assert other.ask("GET n") == ["7"]
 
 
-def test_late_attempt_does_nothing_after_a_resume_that_wrote_nothing(connect):
+def test_original_batch_is_not_executed_after_a_resume_that_wrote_nothing(connect):
     late, other = connect(), connect()
     batch = Batch(late, ["EVAL", "return redis.call('GET','go') and redis.call('INCR','n')", "0"])
     assert batch.resume(other) == [None]
@@ -202,7 +202,7 @@ def test_late_attempt_does_nothing_after_a_resume_that_wrote_nothing(connect):
     assert other.ask("GET n") == [None]
 
 
-def test_resume_replays_from_the_first_unanswered_request(connect):
+def test_batch_resume_replays_from_the_first_unanswered_request(connect):
     wire = connect()
     batch = Batch(wire, "INCR n", "INCR n", "INCR n")
     batch.run(wire)
@@ -210,7 +210,7 @@ def test_resume_replays_from_the_first_unanswered_request(connect):
     assert batch.resume(connect(), position=1) == [2, 3]
 
 
-def test_replies_are_kept_in_resp3(connect):
+def test_resumed_batch_returns_its_original_resp3_replies(connect):
     wire = connect("HELLO 3")
     Batch(wire, "HSET h f v").run(wire)
     batch = Batch(wire, "HGETALL h", "DEL h")
@@ -218,7 +218,7 @@ def test_replies_are_kept_in_resp3(connect):
     assert batch.run(wire) == batch.resume(connect("HELLO 3")) == [{b"f": b"v"}, 1]
 
 
-def test_reply_that_is_too_large_to_keep_is_reported_as_lost(connect):
+def test_resumed_batch_reports_an_oversized_reply_as_lost(connect):
     wire = connect()
     Batch(wire, "SETRANGE big 1100000 x").run(wire)
     batch = Batch(wire, "GETDEL big", "INCR n")
@@ -231,7 +231,9 @@ def test_reply_that_is_too_large_to_keep_is_reported_as_lost(connect):
     ("write", "is_read_again"),
     [("INCR n", True), ("APPEND big y", False), ("DEL big", False), ("SWAPDB 0 1", False)],
 )
-def test_long_read_is_executed_again_while_its_keys_are_unchanged(connect, write, is_read_again):
+def test_resumed_batch_repeats_a_large_read_only_if_its_keys_are_unchanged(
+    connect, write, is_read_again
+):
     wire = connect()
     fill = "SELECT 1", "SET big other", "SELECT 0", "SETRANGE big 1100000 x"
     Batch(wire, "MULTI", *fill, "EXEC").run(wire)
@@ -244,7 +246,7 @@ def test_long_read_is_executed_again_while_its_keys_are_unchanged(connect, write
 
 
 @pytest.mark.parametrize("write", ["INCR n", INCR_SCRIPT], ids=["in the log", "a script"])
-def test_fence_ends_every_attempt_at_several_batches(connect, write):
+def test_once_fence_rejects_all_later_attempts_of_the_named_batches(connect, write):
     wire = connect()
     batches = [Batch(wire, write) for _ in range(2)]
     fence = "ONCE FENCE " + " ".join(f"{each.session} {each.number}" for each in batches)
@@ -258,13 +260,13 @@ def test_fence_ends_every_attempt_at_several_batches(connect, write):
     assert Batch(fencer, "GET n", "EXEC").run(fencer) == ["QUEUED", [None]]
 
 
-def test_fence_refuses_numbers_that_no_batch_has(connect):
+def test_once_fence_rejects_invalid_session_and_batch_numbers(connect):
     lines = ["ONCE FENCE 1", "ONCE FENCE 1 1 1", "ONCE FENCE 0 1", f"ONCE FENCE {2**62} 1"]
 
     assert connect().ask(*lines, "ONCE FENCE 1 x") == ["-ERR"] * 5
 
 
-def test_script_is_cached_only_for_a_user_who_may_send_scripts(connect):
+def test_once_script_requires_the_permission_to_send_scripts(connect):
     admin = connect("ACL SETUSER caller reset on nopass ~* +evalsha")
     sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
     Batch(admin, "SCRIPT FLUSH").run(admin)
@@ -276,7 +278,7 @@ def test_script_is_cached_only_for_a_user_who_may_send_scripts(connect):
 
 
 @pytest.mark.parametrize("last", ["INCR n", INCR_SCRIPT], ids=["in the log", "beside a script"])
-def test_error_is_kept_although_the_replies_before_it_are_at_the_limit(connect, last):
+def test_resumed_batch_returns_an_error_reply_even_at_the_reply_size_limit(connect, last):
     wire = connect()
     Batch(wire, f"SETRANGE big {BATCH_REPLIES_BYTES_MAX - 150} x", "SET s " + "x" * 100).run(wire)
     batch = Batch(wire, "GETDEL big", "GETSET s x", "LPUSH s a", last)
@@ -285,7 +287,7 @@ def test_error_is_kept_although_the_replies_before_it_are_at_the_limit(connect, 
     assert batch.resume(connect(), position=2) == ["-WRONGTYPE", 1]
 
 
-def test_replay_without_kept_replies_claims_only_what_the_state_knows():
+def test_resumed_batch_reports_evicted_replies_as_lost_instead_of_guessing():
     with Cluster(1, args=["--max-memory=32MiB"]) as cluster, ExitStack() as stack:
         wire, other = (Wire(cluster.primary().port) for _ in range(2))
         stack.enter_context(wire.sock), stack.enter_context(other.sock)
@@ -305,7 +307,7 @@ def test_replay_without_kept_replies_claims_only_what_the_state_knows():
         assert ack.resume(other) == [0]
 
 
-def test_refused_write_is_not_executed_after_the_writes_that_followed_it(connect):
+def test_resumed_batch_does_not_execute_a_write_that_was_first_refused(connect):
     admin = connect("ACL SETUSER writer reset on nopass ~n +@write +get")
     wire = connect("AUTH writer x")
     batch = Batch(wire, "SET other 1", "INCR n")
@@ -315,7 +317,7 @@ def test_refused_write_is_not_executed_after_the_writes_that_followed_it(connect
     assert admin.ask("GET other") == [None]
 
 
-def test_batch_without_writes_commits_nothing(connect, cluster):
+def test_read_only_batch_stores_no_session_state(connect, cluster):
     wire = connect()
     batch = Batch(wire, "GET n", "MULTI", "GET n", "EXEC", ["EVAL_RO", "return 1", "0"])
     before = sessions_count(cluster)
@@ -339,7 +341,7 @@ def test_watch_token_tells_another_node_whether_the_key_has_changed(connect):
     assert connect().ask("WATCH n") != before
 
 
-def test_failwatch_fails_an_exec_that_was_not_executed_but_not_one_that_was(connect):
+def test_once_failwatch_aborts_a_resumed_exec_only_if_it_has_not_run_yet(connect):
     wire = connect("WATCH n")
     done, never_sent = (Batch(wire, "MULTI", "INCR n", "EXEC") for _ in range(2))
     assert done.run(wire)[-1] == [1]
@@ -348,7 +350,7 @@ def test_failwatch_fails_an_exec_that_was_not_executed_but_not_one_that_was(conn
     assert never_sent.resume(connect("WATCH n", "ONCE FAILWATCH"))[-1] is None
 
 
-def test_watch_before_a_replayed_write_fails_the_next_exec(connect):
+def test_watch_in_a_replayed_write_batch_aborts_the_next_exec(connect):
     wire, other = connect(), connect()
     batch = Batch(wire, "WATCH n", "GET n", "SET x 1")
     batch.run(wire)
@@ -358,14 +360,14 @@ def test_watch_before_a_replayed_write_fails_the_next_exec(connect):
     assert Batch(other, "MULTI", "SET n 1", "EXEC", after=batch).run(other)[-1] is None
 
 
-def test_watched_transaction_without_store_commands_is_not_replayed_as_failed(connect):
+def test_watched_transaction_of_only_local_commands_is_replayed_as_successful(connect):
     wire = connect("WATCH w")
     batch = Batch(wire, "MULTI", "ECHO x", "EXEC", "INCR n")
 
     assert batch.run(wire) == batch.resume(connect("WATCH w")) == ["OK", "QUEUED", ["x"], 1]
 
 
-def test_move_that_can_not_be_undone_stays_in_effect(connect):
+def test_unacknowledged_blmove_stays_in_effect_once_its_element_is_consumed(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b", "RPUSH marker x").run(wire)
     move = Batch(wire, "BLMOVE q taken LEFT RIGHT 0")
@@ -406,7 +408,7 @@ def test_acknowledged_pop_is_not_requeued(connect):
     eventually(lambda: other.ask("LRANGE q 0 -1") == [["b"]] or None, "the requeue")
 
 
-def test_pop_without_ack_is_requeued_and_a_late_ack_says_so(connect):
+def test_late_ack_reports_that_the_popped_element_was_requeued(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -418,7 +420,7 @@ def test_pop_without_ack_is_requeued_and_a_late_ack_says_so(connect):
     assert pop.ack(other) == 0
 
 
-def test_nack_serves_a_blocked_client_and_is_replayed(connect):
+def test_nack_hands_the_popped_element_to_a_blocked_client_only_once(connect):
     wire, other, blocked = connect("SELECT 3"), connect(), connect("SELECT 3")
     Batch(wire, "RPUSH q a").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -432,7 +434,7 @@ def test_nack_serves_a_blocked_client_and_is_replayed(connect):
     assert pop.nack(other) == 0
 
 
-def test_nack_works_after_the_primary_has_died(cluster):
+def test_nack_requeues_a_popped_element_after_a_failover(cluster):
     cluster.reset()
     wire = Wire(cluster.primary().port)
     with wire.sock:
@@ -448,7 +450,7 @@ def test_nack_works_after_the_primary_has_died(cluster):
         assert other.ask("LRANGE q 0 -1") == [["a", "b"]]
 
 
-def test_fenced_blocked_client_gets_no_element(connect):
+def test_blpop_superseded_by_its_resume_gets_no_element(connect):
     blocked, other, pusher = connect(), connect(), connect()
     pop = Batch(blocked, "BLPOP q 0")
     pop.send(blocked)
@@ -462,11 +464,11 @@ def test_fenced_blocked_client_gets_no_element(connect):
     assert pusher.ask("LRANGE q 0 -1") == [["b"]]
 
 
-def test_write_outside_a_batch_is_refused(connect):
+def test_session_connection_refuses_a_write_outside_a_batch(connect):
     assert connect().ask("INCR n", "SET n 1", "GET n") == ["-ERR", "-ERR", None]
 
 
-def test_subcommands_for_the_connection_never_reach_the_log(connect):
+def test_connection_level_once_subcommands_never_reach_the_log(connect):
     wire = connect()
     lines = ["SESSION DO 1 1 1 ONCE HELLO", "MULTI", "ONCE FAILWATCH", "INCR n", "EXEC"]
 
@@ -477,13 +479,13 @@ def test_subcommands_for_the_connection_never_reach_the_log(connect):
     "header",
     ["BATCH 0 1 1", "BATCH 1 1 1001", "BATCH 1 x 1", "RESUME 1 1 0 0 1", "RESUME 1 1 1 1000 1"],
 )
-def test_invalid_header_ends_the_connection_before_its_requests(connect, header):
+def test_invalid_batch_header_closes_the_connection_before_any_request_runs(connect, header):
     wire = connect()
 
     assert wire.ask(f"ONCE {header}", "GET n") == ["-ERR"]
 
 
-def test_batch_that_arrives_in_pieces_is_held_until_it_is_complete(connect):
+def test_partly_received_batch_is_not_executed_until_it_is_complete(connect):
     wire, other = connect(), connect()
     wire.send(f"ONCE BATCH {next(_session_ids)} {wire.lowest_batch} 2", "INCR n")
     assert other.ask("GET n") == [None]

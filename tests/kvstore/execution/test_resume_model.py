@@ -240,7 +240,9 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     indirect=["cluster"],
     scope="module",
 )
-def test_resumed_batches_equal_one_plain_execution(cluster: Cluster, condition: str, seed: int):
+def test_randomly_interrupted_and_resumed_batches_match_an_uninterrupted_run(
+    cluster: Cluster, condition: str, seed: int
+):
     rng = random.Random(f"{condition}/{seed}")
     batches, hello = draw_batches(rng), ["HELLO", rng.choice("23")]
     program = [command for batch in batches for command in batch]
@@ -268,7 +270,7 @@ def test_resumed_batches_equal_one_plain_execution(cluster: Cluster, condition: 
 
 
 @pytest.mark.parametrize("cluster", ["quorum"], indirect=True)
-def test_blocking_read_before_a_write_is_not_replayed_as_a_timeout(cluster: Cluster):
+def test_resumed_batch_reports_a_blocking_xread_as_lost_not_as_timed_out(cluster: Cluster):
     first, second = (Wire(node.port) for node in cluster.nodes[:2])
     with first.sock, second.sock:
         Batch(first, "FLUSHALL", "XADD s 1-1 f v").run(first)
@@ -279,7 +281,7 @@ def test_blocking_read_before_a_write_is_not_replayed_as_a_timeout(cluster: Clus
 
 
 @pytest.mark.parametrize("cluster", ["quorum"], indirect=True)
-def test_script_of_an_attempt_that_arrives_twice_runs_once(cluster: Cluster):
+def test_script_in_a_batch_that_arrives_twice_runs_once(cluster: Cluster):
     """Both copies wait for a slow script, so that they are run together."""
     slow, first, second = (Wire(cluster.primary().port) for _ in range(3))
     with slow.sock, first.sock, second.sock:

@@ -89,7 +89,7 @@ def route(connection: ClientConnection, *lines: str) -> object:
 
 
 @pytest.mark.parametrize("kind", ROUTES)
-def test_route_depends_on_the_client_and_the_command(
+def test_execution_path_depends_on_the_client_state_and_the_command(
     connection: ClientConnection, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     become(connection.client, kind, monkeypatch)
@@ -115,7 +115,7 @@ def test_route_depends_on_the_client_and_the_command(
         ([f"EVAL {'-' * STEP_ITEM_BYTES_MAX} 0"], THREAD, 1),
     ],
 )
-def test_pipeline_is_routed_by_its_first_request_and_the_rest_stays(
+def test_execution_path_of_a_pipeline_is_chosen_by_its_leading_requests(
     connection: ClientConnection, lines: list[str], wanted: object, left_count: int
 ) -> None:
     assert route(connection, *lines) is wanted
@@ -133,7 +133,7 @@ def test_pipeline_is_routed_by_its_first_request_and_the_rest_stays(
         (lambda spec: True, {"client_passes": lambda client: False}, []),
     ],
 )
-def test_new_condition_closes_the_shortcut_for_the_commands_that_it_may_refuse(
+def test_new_admission_check_disables_the_fast_path_for_commands_it_may_refuse(
     connection: ClientConnection,
     applies_to: Callable[..., bool],
     options: dict[str, Callable[..., bool]],

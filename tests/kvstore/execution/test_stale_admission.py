@@ -138,7 +138,7 @@ def replies_to(client):
 
 @pytest.mark.parametrize("rules", ["~public:* +@all", "~* +@connection +@transaction"])
 @pytest.mark.parametrize("path", PATHS)
-def test_write_when_its_permission_was_revoked_then_it_is_refused(
+def test_in_flight_write_is_refused_if_its_permission_is_revoked(
     ann, server, node, before, path, rules
 ):
     send_write(ann, path, lambda: set_user(node, "ann", rules), before)
@@ -154,7 +154,7 @@ def test_write_when_its_permission_was_revoked_then_it_is_refused(
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_write_when_another_user_has_changed_then_it_executes_once(ann, node, before, path):
+def test_in_flight_write_executes_once_if_another_users_acl_changes(ann, node, before, path):
     send_write(ann, path, lambda: set_user(node, "bob", "+get"), before)
 
     assert "\n-" not in "\n" + replies_to(ann)
@@ -184,7 +184,7 @@ UNSCRIPTED = [path for path in WRITES if path != "script"]
 
 @pytest.mark.parametrize("user", ["ann", "default"])
 @pytest.mark.parametrize("path", UNSCRIPTED)
-def test_write_when_another_user_changes_all_the_time_then_it_executes_once(
+def test_write_executes_once_while_another_users_acl_keeps_changing(
     ann, server, node, before_each, path, user
 ):
     client = ann if user == "ann" else RawClient(server)
@@ -197,7 +197,7 @@ def test_write_when_another_user_changes_all_the_time_then_it_executes_once(
 
 
 @pytest.mark.parametrize("path", UNSCRIPTED)
-def test_write_when_its_user_changes_all_the_time_then_it_ends_with_a_definite_error(
+def test_write_fails_as_not_executed_while_its_users_acl_keeps_changing(
     ann, node, before_each, path
 ):
     send_write(ann, path, None, lambda *_: before_each("propose_later", "ann", "~* +@all"))
@@ -207,16 +207,14 @@ def test_write_when_its_user_changes_all_the_time_then_it_ends_with_a_definite_e
 
 
 @pytest.mark.parametrize("path", UNSCRIPTED)
-def test_write_when_its_user_was_deleted_then_it_is_not_executed(ann, server, node, before, path):
+def test_in_flight_write_is_not_executed_if_its_user_is_deleted(ann, server, node, before, path):
     send_write(ann, path, lambda: set_system_key(node, USER + b"ann", b""), before)
 
     eventually(lambda: node.entries and not server.service.clients, "the connection has ended")
     assert [*node.store.keys] == [b"q"]
 
 
-def test_write_when_the_store_refuses_it_for_ever_then_it_ends_with_a_definite_error(
-    ann, node, monkeypatch
-):
+def test_write_fails_as_not_executed_if_its_admission_check_is_always_stale(ann, node, monkeypatch):
     """As if this node's clock had passed the end of a pause long before the primary's."""
     monkeypatch.setattr("kvstore.execution.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
     monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
@@ -225,16 +223,14 @@ def test_write_when_the_store_refuses_it_for_ever_then_it_ends_with_a_definite_e
     assert "not executed, try again" in replies_to(ann)
 
 
-def test_setuser_when_it_changes_nothing_then_nothing_is_logged(ann, node):
+def test_acl_setuser_that_changes_nothing_adds_no_log_entry(ann, node):
     ann.send_lines(*["ACL SETUSER bob on >pw ~b:* +@read"] * 3)
     ann.expect("+OK +OK +OK")
 
     assert len(node.entries) == 1
 
 
-def test_setuser_when_it_always_loses_to_another_then_it_ends_with_a_definite_error(
-    ann, before_each, monkeypatch
-):
+def test_acl_setuser_gives_up_after_repeated_conflicts(ann, before_each, monkeypatch):
     monkeypatch.setattr("kvstore.service.proposals.CONFLICTS_MAX", 3)
     calls = before_each("propose_later", "bob", "+get")
     ann.send_lines("ACL SETUSER bob off")
@@ -251,7 +247,7 @@ def assert_written_once(node, path):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
+def test_in_flight_write_waits_out_a_new_client_pause_and_executes_once(
     ann, server, node, before, path
 ):
     send_write(ann, path, lambda: pause(node), before)
@@ -265,7 +261,7 @@ def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
     assert_written_once(node, path)
 
 
-def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
+def test_forwarded_script_waits_out_a_new_client_pause_and_executes_once(
     ann, server, node, before, monkeypatch
 ):
     forward_scripts_to_itself(server, monkeypatch)
@@ -281,7 +277,7 @@ def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
     assert_written_once(node, "script")
 
 
-def test_paused_write_when_its_client_has_given_up_then_it_is_not_executed(ann, server, node):
+def test_paused_write_is_dropped_if_its_client_disconnects(ann, server, node):
     """That client may have sent it again."""
     pause(node)
     ann.send_lines("INCR k")
@@ -297,7 +293,7 @@ def test_paused_write_when_its_client_has_given_up_then_it_is_not_executed(ann, 
         assert not operator.exists("k")
 
 
-def test_script_when_its_user_may_no_longer_run_scripts_then_it_writes_nothing(ann, node, before):
+def test_in_flight_script_writes_nothing_if_scripting_permission_is_revoked(ann, node, before):
     send_write(ann, "script", lambda: set_user(node, "ann", "~* +@all -@scripting"), before)
 
     assert replies_to(ann).startswith("-")
@@ -310,7 +306,7 @@ READS = ["GET k", "STRLEN k", "KEYS *", "MULTI|GET k|EXEC", "WATCH k", "XREAD BL
 @pytest.mark.parametrize("how", ["entry", "snapshot"])
 @pytest.mark.parametrize("level", [ACL_REVISION_LEVEL - 1, ACL_REVISION_LEVEL])
 @pytest.mark.parametrize("lines", READS)
-def test_read_when_its_permission_was_revoked_then_it_is_refused(
+def test_in_flight_read_is_refused_if_its_permission_is_revoked(
     server, node, before, lines, level, how
 ):
     agree_on(node.store, level)
@@ -340,7 +336,7 @@ def test_read_when_its_permission_was_revoked_then_it_is_refused(
 
 
 @pytest.mark.parametrize("lines", READS[:5])
-def test_read_when_another_user_changes_all_the_time_then_it_needs_one_barrier(
+def test_read_needs_only_one_barrier_while_another_users_acl_keeps_changing(
     ann, before_each, lines
 ):
     calls = before_each("read_later", "bob", "+get")
@@ -352,7 +348,7 @@ def test_read_when_another_user_changes_all_the_time_then_it_needs_one_barrier(
 
 
 @pytest.mark.parametrize("line", READS[:3])
-def test_read_when_a_pause_of_all_has_begun_then_it_waits(ann, server, node, before, line):
+def test_in_flight_read_waits_out_a_new_client_pause_all(ann, server, node, before, line):
     before(lambda: pause(node, only_writes=False), "read_later", "read_barrier")
     ann.send_lines(line)
 
@@ -378,7 +374,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize("line", CHANGES)
-def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refused(
+def test_in_flight_admin_command_is_refused_if_its_permission_is_revoked(
     ann, server, node, before, line
 ):
     before(lambda: set_user(node, "ann", "+auth +echo"), "call_when_applied")
@@ -390,7 +386,9 @@ def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refuse
 
 
 @pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
-def test_change_of_the_cluster_when_a_pause_has_begun_then_it_is_refused(ann, node, before, line):
+def test_in_flight_script_or_function_admin_command_is_refused_by_a_new_pause(
+    ann, node, before, line
+):
     before(lambda: pause(node, only_writes=False), "call_when_applied")
     ann.send_lines(line)
 
@@ -409,7 +407,7 @@ def test_change_of_the_cluster_when_a_pause_has_begun_then_it_is_refused(ann, no
         (["SUBSCRIBE news"], [], ("toplevel", "channel", "news")),
     ],
 )
-def test_waiting_command_when_it_loses_its_permission_then_acl_log_has_it(
+def test_acl_log_records_a_waiting_command_that_loses_its_permission(
     ann, server, node, first, then, denied
 ):
     ann.send_lines(*first)
@@ -432,9 +430,7 @@ def test_waiting_command_when_it_loses_its_permission_then_acl_log_has_it(
 @pytest.mark.parametrize(
     "line", ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "SCRIPT FLUSH", "CLIENT PAUSE 1"]
 )
-def test_change_of_the_cluster_when_a_script_runs_then_it_waits_at_the_write_gate(
-    ann, server, node, line, has_leader
-):
+def test_replicated_admin_command_waits_for_a_running_script(ann, server, node, line, has_leader):
     """Or each change would make that script run again."""
     gate = server.service.scripts.gate
     gate.close()
@@ -451,7 +447,7 @@ def test_change_of_the_cluster_when_a_script_runs_then_it_waits_at_the_write_gat
 # ---- Below ACL_REVISION_LEVEL ----
 
 
-def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_writes_are_rejected(
+def test_acl_change_invalidates_in_flight_writes_in_a_mixed_version_cluster(
     server, node, monkeypatch
 ):
     """The users change while ``applied_index`` is still that of the entry before."""
@@ -465,7 +461,9 @@ def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_write
     assert node.driver.tracker.min_admitted_index == admitted_at + 1
 
 
-def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(server, node, monkeypatch):
+def test_write_in_a_mixed_version_cluster_carries_a_log_index_not_an_acl_revision(
+    server, node, monkeypatch
+):
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
     proposed, stale = [], node.store.acl_revision
     set_user(node, "ann", "+get")
@@ -482,7 +480,7 @@ def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(server, nod
 
 
 @pytest.mark.parametrize("level", [ENTRY_USER_LEVEL - 1, ENTRY_USER_LEVEL])
-def test_entry_names_its_user_only_once_all_members_know_that(server, node, level):
+def test_log_entry_names_its_user_only_once_all_members_are_upgraded(server, node, level):
     agree_on(node.store, level)
 
     with client_of(server) as client:
@@ -511,7 +509,7 @@ def payloads(acl_revision, now_ms=NOW, user=b""):
 
 
 @pytest.mark.parametrize("user", [b"", b"ann", b"\xff" * 70_000], ids=["none", "short", "long"])
-def test_acl_revision_and_user_of_an_entry_change_nothing_else_in_it(user):
+def test_adding_acl_revision_and_user_to_a_log_entry_changes_nothing_else(user):
     for plain, payload in zip(payloads(None), payloads(2**53, 0, user), strict=True):
         stamped = with_timestamp(payload, NOW)
 
@@ -534,7 +532,7 @@ def test_acl_revision_and_user_of_an_entry_change_nothing_else_in_it(user):
         ("default", ["default off"], True),
     ],
 )
-def test_entry_is_stale_if_its_user_was_set_or_deleted(user, changes, is_stale):
+def test_log_entry_is_refused_if_its_user_was_changed_or_deleted(user, changes, is_stale):
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
 
@@ -553,7 +551,7 @@ def test_entry_is_stale_if_its_user_was_set_or_deleted(user, changes, is_stale):
         assert isinstance(reply, StaleAdmissionError) == is_stale
 
 
-def test_store_refuses_writes_until_the_timestamp_at_which_a_pause_ends():
+def test_state_machine_refuses_writes_stamped_before_the_end_of_a_client_pause():
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(NOW + 10).encode())
@@ -568,7 +566,7 @@ def test_store_refuses_writes_until_the_timestamp_at_which_a_pause_ends():
         assert reply in ("OK", 1)
 
 
-def test_async_write_is_answered_early_only_if_nothing_can_refuse_it(node, ann):
+def test_async_write_is_acknowledged_early_only_if_no_acl_or_pause_can_refuse_it(node, ann):
     """Raft asks these two questions with ``--replication async``."""
     machine, admitted = node.machine, node.store.acl_revision
     for name in (USER + b"ann", PAUSE_KEY):
@@ -583,7 +581,7 @@ def test_async_write_is_answered_early_only_if_nothing_can_refuse_it(node, ann):
     assert all(map(machine.may_refuse, payloads(node.store.acl_revision)))
 
 
-def test_pause_ends_when_its_backup_is_restored():
+def test_restoring_a_backup_clears_its_client_pause():
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(2 * NOW).encode())

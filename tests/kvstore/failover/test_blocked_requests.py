@@ -37,7 +37,7 @@ def connect_to_secondary(cluster: Cluster, driver: str) -> tuple[redis.Redis, No
 
 
 @simulated
-def test_worker_when_its_node_is_cut_off_then_gets_its_job_from_another(driver: str) -> None:
+def test_blpop_at_a_partitioned_node_moves_to_another_node(driver: str) -> None:
     cluster = Cluster.found()
     client, node = connect_to_secondary(cluster, driver)
     job = ThreadPoolExecutor().submit(client.blpop, "jobs")
@@ -51,7 +51,7 @@ def test_worker_when_its_node_is_cut_off_then_gets_its_job_from_another(driver: 
 
 
 @simulated
-def test_worker_when_no_node_serves_then_outlasts_the_failover_timeout(driver: str) -> None:
+def test_blpop_survives_an_outage_longer_than_the_failover_timeout(driver: str) -> None:
     cluster = Cluster.found()
     client, node = connect_to_secondary(cluster, driver)
     job = ThreadPoolExecutor().submit(client.blpop, "jobs")
@@ -66,7 +66,7 @@ def test_worker_when_no_node_serves_then_outlasts_the_failover_timeout(driver: s
 
 
 @simulated
-def test_reader_of_new_entries_when_its_node_is_briefly_cut_off_then_skips_none(
+def test_blocked_xread_misses_no_entry_while_its_node_is_briefly_partitioned(
     driver: str,
 ) -> None:
     cluster = Cluster.found()

@@ -18,7 +18,7 @@ def request(*arguments: bytes):
     return arguments[0], pack(*arguments)
 
 
-def test_script_in_use_outlasts_those_that_are_never_repeated():
+def test_client_script_cache_evicts_the_least_recently_used_script():
     scripts, used = SentScripts(), request(b"EVALSHA", sha_of(b"used").upper(), b"0")
     scripts.record(request(b"EVAL", b"used", b"0"))
     for number in range(3 * CONNECTION_SCRIPTS_MAX):
@@ -30,7 +30,7 @@ def test_script_in_use_outlasts_those_that_are_never_repeated():
 
 
 @pytest.mark.slow
-def test_connections_share_texts_and_one_budget():
+def test_client_script_caches_share_script_texts_and_one_memory_budget():
     before_bytes, connections = sent_scripts._Script.total_bytes, []
     for _ in range(100):
         connections.append(scripts := SentScripts())
@@ -46,7 +46,7 @@ def test_connections_share_texts_and_one_budget():
     assert sent_scripts._Script.total_bytes <= before_bytes
 
 
-def test_request_without_a_script_records_nothing():
+def test_client_script_cache_ignores_requests_without_a_script():
     scripts = SentScripts()
     for arguments in ([b"EVAL"], [b"EVALSHA"], [b"SCRIPT"], [b"SCRIPT", b"LOAD"]):
         scripts.record(request(*arguments))

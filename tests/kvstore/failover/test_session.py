@@ -39,7 +39,7 @@ def sent(data: bytes) -> list[bytes]:
     return [each[1] if each[0] == b"ONCE" else each[0] for each in requests_in(data)]
 
 
-def test_commands_without_a_header_never_write():
+def test_commands_sent_outside_a_session_batch_never_write():
     for name in commands.REPEATABLE:
         spec = registry.SPECS_BY_NAME[name]
         assert not ({"write", "script"} & set(spec.flags) or spec.write_subcommands), name
@@ -51,7 +51,7 @@ def test_client_knows_all_blocking_commands():
     assert {name.upper() for name in blocking} <= commands.BLOCKING
 
 
-def test_next_batch_waits_for_all_replies():
+def test_session_sends_the_next_batch_only_after_all_replies():
     session = session_with("INCR n")
     assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
     session.submit([(b"GET", pack(b"GET", b"n"))])
@@ -61,7 +61,7 @@ def test_next_batch_waits_for_all_replies():
     assert sent(session.next_batch()) == [b"GET"]
 
 
-def test_resume_names_the_first_unanswered_request():
+def test_session_resume_names_the_first_unanswered_request():
     session = session_with("INCR a", "INCR b", "INCR c")
     session.next_batch()
     session.on_reply(1)
@@ -85,7 +85,7 @@ def test_pop_is_sent_again_if_its_element_was_requeued_or_its_reply_lost():
     assert session.on_reply(1) == "second"
 
 
-def test_expired_resumption_restarts_only_what_is_safe():
+def test_session_too_old_to_resume_retries_blpop_but_not_lpop():
     pop, write = session_with("BLPOP queue 0"), session_with("LPOP queue")
     pop.next_batch()
     write.next_batch()
@@ -122,7 +122,7 @@ def test_idle_session_is_reused_but_not_by_a_forked_process(monkeypatch):
     assert first == second != session_of_a_connection()
 
 
-def test_transaction_with_a_refused_request_is_reopened_as_failed():
+def test_transaction_with_a_refused_command_stays_aborted_after_a_reconnect():
     session = session_with("MULTI", "INCR a", "SET b 1")
     session.next_batch()
     for reply in (b"OK", b"QUEUED", ReplyError("OOM")):
@@ -152,7 +152,7 @@ def test_transaction_with_a_refused_request_is_reopened_as_failed():
         *((line, line) for line in ("XREAD STREAMS block 5000", "WAIT 1 5000.5", "INCRBY a 5")),
     ],
 )
-def test_timeout_of_a_blocking_request_does_not_start_again(monkeypatch, line, rest):
+def test_resent_blocking_command_gets_only_its_remaining_timeout(monkeypatch, line, rest):
     monkeypatch.setattr(sessions, "now_s", lambda: 100.0)
     session = session_with(line)
     assert requests_in(session.next_batch())[-1] == line.encode().split()
@@ -174,7 +174,7 @@ def test_timeout_of_a_blocking_request_does_not_start_again(monkeypatch, line, r
         (["HELLO 3 AUTH ann p", "RESET", "AUTH q"], ["RESET", "AUTH q"]),
     ],
 )
-def test_only_the_last_login_is_replayed_and_it_comes_first(lines, replayed):
+def test_reconnect_replays_only_the_last_login_before_other_settings(lines, replayed):
     session = session_with(*lines)
     session.next_batch()
     for _ in lines:
@@ -197,9 +197,7 @@ def test_only_the_last_login_is_replayed_and_it_comes_first(lines, replayed):
         *((line, False) for line in ("XREAD BLOCK 0 STREAMS s $", "ACL DELUSER u")),
     ],
 )
-def test_suspicion_moves_a_request_only_if_a_resume_neither_repeats_nor_skips_anything(
-    line, is_safe
-):
+def test_request_leaves_a_suspect_node_only_if_resuming_it_is_safe(line, is_safe):
     session = session_with(line)
     session.next_batch()
 
@@ -213,7 +211,7 @@ def test_suspicion_moves_a_request_only_if_a_resume_neither_repeats_nor_skips_an
     ("line", "is_fenced"),
     [("INCR n", True), ("EVAL x 0", True), ("GET n", False), ("BLPOP q 0", False)],
 )
-def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
+def test_new_write_waits_until_an_abandoned_write_is_fenced(line, is_fenced):
     cluster = KnownCluster([KnownNode("a", 1)])
     abandoned = session_with(line, cluster=cluster)
     header = requests_in(abandoned.next_batch())[0]
@@ -231,7 +229,7 @@ def test_write_waits_for_the_fence_of_one_that_was_abandoned(line, is_fenced):
 
 
 @pytest.mark.parametrize("reply", [b"OK", ReplyError("NOSPACE the disk is full")], ids=str)
-def test_read_waits_for_the_fence_but_goes_on_if_that_is_refused(reply):
+def test_read_proceeds_if_fencing_an_abandoned_write_is_refused(reply):
     session = session_with("GET n")
     session._cluster.abandoned[1] = 2
 
@@ -241,7 +239,7 @@ def test_read_waits_for_the_fence_but_goes_on_if_that_is_refused(reply):
     assert bool(session._cluster.abandoned) is isinstance(reply, ReplyError)
 
 
-def test_read_after_readonly_waits_for_no_fence():
+def test_read_after_readonly_does_not_wait_to_fence_an_abandoned_write():
     """It may be stale anyway, and must work without a majority."""
     session = session_with("READONLY")
     session.next_batch()
@@ -253,7 +251,7 @@ def test_read_after_readonly_waits_for_no_fence():
     assert sent(session.next_batch()) == [b"GET"]
 
 
-def test_transaction_that_an_old_node_has_aborted_at_a_fence_is_reopened():
+def test_transaction_is_reopened_if_an_old_node_rejects_once_fence():
     session = session_with("MULTI")
     session.next_batch()
     session.on_reply(b"OK")
@@ -268,7 +266,7 @@ def test_transaction_that_an_old_node_has_aborted_at_a_fence_is_reopened():
     assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
 
 
-def test_fence_is_sent_again_on_a_new_connection_until_a_node_has_answered():
+def test_once_fence_is_resent_on_a_new_connection_until_a_node_answers():
     session = session_with("INCR n")
     session._cluster.abandoned[1] = 2
     assert sent(session.next_batch()) == [b"FENCE"]

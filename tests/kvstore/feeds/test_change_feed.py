@@ -83,7 +83,7 @@ def test_watcher_gets_each_change_of_its_keys_in_order(
         ]
 
 
-def test_transaction_is_reported_together_with_its_final_values(
+def test_follow_reports_a_transaction_in_one_message_with_its_final_values(
     server: TCPServer, writer: RespConnection
 ) -> None:
     with RespConnection(server.socket.getsockname()) as follower:
@@ -101,7 +101,7 @@ def test_transaction_is_reported_together_with_its_final_values(
         ]
 
 
-def test_emptied_and_swapped_databases_are_reported_key_by_key(
+def test_follow_reports_flushall_and_swapdb_key_by_key(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("SET", "old", "1")
@@ -118,7 +118,7 @@ def test_emptied_and_swapped_databases_are_reported_key_by_key(
         assert follower.read_changes(1) == [{"key": "new", "deleted": True}]
 
 
-def test_watcher_when_it_comes_back_then_it_goes_on_where_it_was(
+def test_follow_since_resumes_after_the_given_revision(
     server: TCPServer, writer: RespConnection
 ) -> None:
     with WatcherConnection(server, "FOLLOW k") as follower:
@@ -135,7 +135,7 @@ def test_watcher_when_it_comes_back_then_it_goes_on_where_it_was(
             assert values == [*range(skipped, 9)]
 
 
-def test_watcher_of_quiet_keys_when_its_node_stops_then_gets_the_current_revision(
+def test_stopping_node_sends_idle_watchers_the_current_revision(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """The others may have been restarted just before, and know nothing of what was earlier."""
@@ -148,7 +148,7 @@ def test_watcher_of_quiet_keys_when_its_node_stops_then_gets_the_current_revisio
         assert follower.answer() == {"revision": follower.began["revision"] + 1}
 
 
-def test_watcher_when_it_begins_with_all_then_gets_existing_keys_first(
+def test_follow_since_0_sends_existing_keys_before_new_changes(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("MSET", "a", "1", "b", "2", "ab", "3")
@@ -161,7 +161,7 @@ def test_watcher_when_it_begins_with_all_then_gets_existing_keys_first(
         assert third == {"key": "a", "value": 4}
 
 
-def test_revision_when_it_is_not_known_then_the_error_says_what_to_do(
+def test_follow_since_an_unknown_revision_says_to_read_the_keys_again(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """It may be too old, or of a cluster that is no more."""
@@ -173,15 +173,13 @@ def test_revision_when_it_is_not_known_then_the_error_says_what_to_do(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rest", ["since", "SINCE x", "SINCE -1", "SINCE 5 j", "SINCE 5 SINCE 6"])
-def test_since_when_it_is_not_complete_or_not_at_the_end_then_it_is_no_pattern(
+def test_follow_refuses_a_malformed_since_clause(
     server: TCPServer, writer: RespConnection, rest: str
 ) -> None:
     assert "SINCE needs" in str(writer.ask("FOLLOW", "k", *rest.split()))
 
 
-def test_key_when_its_name_is_since_then_it_can_be_watched(
-    server: TCPServer, writer: RespConnection
-) -> None:
+def test_follow_can_watch_a_key_named_since(server: TCPServer, writer: RespConnection) -> None:
     def connect(address: Address, deadline: float) -> NodeConnection:
         return NodeConnection(address, WAIT_TIMEOUT_S, Login())
 
@@ -194,7 +192,7 @@ def test_key_when_its_name_is_since_then_it_can_be_watched(
         assert follower.read_changes(1) == [{"key": "since", "value": 2}]
 
 
-def test_user_gets_changes_only_of_keys_that_it_may_read(
+def test_follow_reports_only_keys_that_the_user_may_read(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("ACL", "SETUSER", "ann", "on", ">pw", "~a*", "%W~b*", "+follow")
@@ -211,9 +209,7 @@ def test_user_gets_changes_only_of_keys_that_it_may_read(
 
 
 @pytest.mark.slow
-def test_watcher_when_it_reads_late_then_it_misses_nothing(
-    server: TCPServer, writer: RespConnection
-) -> None:
+def test_slow_watcher_misses_no_change(server: TCPServer, writer: RespConnection) -> None:
     """More waits for it than its socket takes."""
     count = 200
     with WatcherConnection(server, "FOLLOW k*") as follower:
@@ -227,7 +223,7 @@ def test_watcher_when_it_reads_late_then_it_misses_nothing(
 
 
 @pytest.mark.slow
-def test_watcher_when_changes_are_forgotten_before_it_reads_then_it_is_cut_off(
+def test_watcher_that_falls_behind_the_change_history_is_cut_off(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """Nothing is kept for it alone."""
@@ -241,7 +237,7 @@ def test_watcher_when_changes_are_forgotten_before_it_reads_then_it_is_cut_off(
         assert keys == [f"k{number}" for number in range(len(keys))]
 
 
-def test_write_when_it_is_larger_than_all_that_is_kept_then_watchers_get_it() -> None:
+def test_change_history_keeps_the_latest_write_even_above_its_size_limit() -> None:
     """Otherwise one such write would end the connections of all watchers, at all nodes."""
     recent = RecentChanges(10, 1000)
     for revision, size_bytes in ((11, 100), (12, 2000), (13, 2000)):
@@ -252,7 +248,7 @@ def test_write_when_it_is_larger_than_all_that_is_kept_then_watchers_get_it() ->
     assert recent.begin == 12, "the others made room"
 
 
-def test_client_when_a_node_does_not_know_follow_yet_then_it_watches_at_another(
+def test_client_watches_at_another_node_if_the_first_does_not_know_follow(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """So it is while nodes are upgraded, one after the other."""
@@ -270,9 +266,7 @@ def test_client_when_a_node_does_not_know_follow_yet_then_it_watches_at_another(
         Changes(lambda: [old], connect, [b"k"], None, WAIT_TIMEOUT_S)
 
 
-def test_connection_when_reset_then_it_follows_no_more(
-    server: TCPServer, writer: RespConnection
-) -> None:
+def test_reset_command_ends_follow(server: TCPServer, writer: RespConnection) -> None:
     with RespConnection(server.socket.getsockname()) as follower:
         follower.ask("FOLLOW", "*")
         assert "follows keys already" in str(follower.ask("FOLLOW", "x"))
@@ -281,7 +275,7 @@ def test_connection_when_reset_then_it_follows_no_more(
         assert follower.ask("GET", "k") == b"1"
 
 
-def test_watcher_when_its_node_installs_a_snapshot_then_is_notified_of_the_gap(
+def test_watcher_gets_a_gone_error_when_its_node_installs_a_snapshot(
     node: PromptNode, server: TCPServer, writer: RespConnection, tmp_path: Path
 ) -> None:
     """Another node may know what it has missed."""

@@ -81,7 +81,7 @@ def after(received: Iterable[tuple[int, list[Reply]]], state: State) -> State:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_followers_when_they_begin_at_any_revision_then_all_know_the_same_in_the_end(
+def test_watchers_converge_on_the_same_values_from_any_starting_revision(
     server: TCPServer, node: PromptNode, seed: int
 ) -> None:
     """One is there all the time, some come back after a while, and one begins with all keys."""

@@ -72,7 +72,7 @@ def rest_of(app: Application) -> list:
     return [*iter(app.read, [b"pong", b""])]
 
 
-def test_ticket_ends_the_messages_and_the_next_connection_gets_the_rest(dial, release, from_peer):
+def test_subscriber_resumes_on_a_new_connection_with_its_handover_ticket(dial, release, from_peer):
     old = dial("SUBSCRIBE a", "PSUBSCRIBE [as]", "SSUBSCRIBE s")
     publisher = dial("CONFIG SET notify-keyspace-events K$", "SET k v", is_plain=True)
     new = dial()
@@ -97,7 +97,7 @@ def test_ticket_ends_the_messages_and_the_next_connection_gets_the_rest(dial, re
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["gap", "full", "snapshot", "expired", "lag", "permission"])
-def test_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
+def test_subscriber_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
     server, dial, release, from_peer, clock, monkeypatch, cause
 ):
     feeds = server.service.feeds
@@ -123,7 +123,7 @@ def test_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
     assert new.ask("PING") == b"PONG"
 
 
-def test_node_that_lags_waits_for_the_messages_before_the_ticket_and_leaves_them_out(
+def test_lagging_node_skips_pubsub_messages_older_than_the_handover_ticket(
     server, dial, release, from_peer, clock, monkeypatch
 ):
     request, new = release(dial("SUBSCRIBE a")), dial()
@@ -142,11 +142,13 @@ def test_node_that_lags_waits_for_the_messages_before_the_ticket_and_leaves_them
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ticket", ["", ";;", "b;log=x;:YQ==", "b;log=1;q:YQ==", "b;log=1;:?"])
-def test_malformed_ticket_is_an_error(dial, ticket):
+def test_malformed_subscriber_handover_ticket_is_an_error(dial, ticket):
     assert dial().ask(f"ONCE FROM ticket/{ticket}").startswith("ERR invalid ticket")
 
 
-def test_node_answers_the_first_marker_of_a_stop_with_its_own(dial, node, from_peer, monkeypatch):
+def test_node_broadcasts_its_pubsub_position_once_when_a_peer_stops(
+    dial, node, from_peer, monkeypatch
+):
     dial("PUBLISH a x", "PUBLISH a x")
     sent = []
     monkeypatch.setattr(node.peers, "broadcast", lambda data, level: sent.append(data))
@@ -158,7 +160,7 @@ def test_node_answers_the_first_marker_of_a_stop_with_its_own(dial, node, from_p
     assert [*decode_argvs(marker)[1][0][:5]] == [MARKER_MESSAGE, b"stop", b"m", b"b" * 16, b"2"]
 
 
-def test_no_ticket_is_issued_before_every_backlog_reaches_back_to_it(
+def test_subscriber_ticket_is_issued_only_once_every_node_keeps_a_message_backlog(
     server, dial, node, from_peer, monkeypatch
 ):
     monkeypatch.setattr(node.peers, "other_nodes", lambda: {"p": "node2"})
@@ -181,7 +183,7 @@ def test_no_ticket_is_issued_before_every_backlog_reaches_back_to_it(
     assert " ONCE FROM ticket/" in subscriber.read()
 
 
-def test_stopping_node_waits_until_a_proxy_has_left_with_its_ticket(server, dial):
+def test_stopping_node_waits_until_a_subscribed_proxy_has_disconnected(server, dial):
     subscriber, mover = dial("ONCE PROXY", "SUBSCRIBE a"), mover_of(server)
 
     assert mover.step() and mover.step()
@@ -192,7 +194,7 @@ def test_stopping_node_waits_until_a_proxy_has_left_with_its_ticket(server, dial
 
 
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_subscribers_wait_briefly_for_a_node_that_has_just_restarted(
+def test_subscriber_handover_waits_briefly_for_a_node_that_has_just_restarted(
     server, dial, node, clock, monkeypatch, has_returned
 ):
     subscriber, mover = dial("SUBSCRIBE a"), mover_of(server)
@@ -208,7 +210,7 @@ def test_subscribers_wait_briefly_for_a_node_that_has_just_restarted(
 
 
 @pytest.mark.parametrize(("slow_s", "waited_s"), [(0, 0), (0.5, 0.5), (60, DRAIN_S_MAX)])
-def test_stopping_node_waits_briefly_until_its_messages_have_left(server, slow_s, waited_s):
+def test_stopping_node_waits_briefly_for_unsent_pubsub_messages_to_peers(server, slow_s, waited_s):
     now_s = [0.0]
 
     class SlowLink:
@@ -225,7 +227,7 @@ def test_stopping_node_waits_briefly_until_its_messages_have_left(server, slow_s
 
 
 @pytest.mark.parametrize("level", [STOPPING_LEVEL - 1])
-def test_cluster_with_older_nodes_has_no_tickets_and_its_messages_no_numbers(
+def test_subscriber_handover_is_disabled_in_a_cluster_with_older_nodes(
     server, dial, node, monkeypatch
 ):
     subscriber, sent = dial("SUBSCRIBE a"), []

@@ -37,12 +37,12 @@ replies = st.recursive(
 
 @pytest.mark.slow
 @given(replies)
-def test_chunked_reply_has_the_bytes_of_a_whole_one(reply: Reply) -> None:
+def test_chunked_and_whole_reply_encodings_give_the_same_bytes(reply: Reply) -> None:
     """A client can't tell how a reply was sent."""
     assert b"".join(encode_chunked(reply)) == encode_reply(reply)
 
 
-def test_grouped_joins_short_replies_and_hands_on_long_ones_as_they_are() -> None:
+def test_coalescing_joins_short_replies_without_copying_long_ones() -> None:
     """So a value that forty clients read is in memory only once."""
     long, half = ChunkedBytes([bytes(REPLIES_BYTES_MAX)]), b"h" * (REPLIES_BYTES_MAX // 2)
     replies: list[Encoded] = [b"a", b"b", long, b"c", half, half, half, b"d"]
@@ -101,7 +101,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 @pytest.mark.parametrize("pieces", [1, 256])
-def test_waiting_replies_beyond_the_bound_then_who_reads_nothing_is_cut_off(
+def test_total_reply_memory_limit_disconnects_only_clients_that_do_not_read(
     stack: ExitStack, pieces: int
 ) -> None:
     """It first gets time to read, and no more clients are cut off than necessary.
@@ -127,7 +127,7 @@ def test_waiting_replies_beyond_the_bound_then_who_reads_nothing_is_cut_off(
     assert 2 not in readers.cut
 
 
-def test_push_that_comes_while_a_long_reply_is_sent_then_after_it() -> None:
+def test_push_message_does_not_interleave_with_a_long_reply() -> None:
     """A client would take it for a part of the value."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -144,7 +144,7 @@ def test_push_that_comes_while_a_long_reply_is_sent_then_after_it() -> None:
     assert received == b"".join(reply) + b"push"
 
 
-def test_queued_reply_that_is_sent_then_the_failure_of_a_later_push_is_not_its_own(
+def test_sent_reply_does_not_fail_because_a_later_push_message_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its popped element would be requeued, although the client may have read it."""
@@ -173,7 +173,7 @@ def test_queued_reply_that_is_sent_then_the_failure_of_a_later_push_is_not_its_o
         assert buffer.was_reset()
 
 
-def test_client_that_reads_no_push_is_cut_off_once(
+def test_output_buffer_overflow_is_logged_once_per_client(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Until its thread notices, thousands of messages may follow. Each would be a line of the log."""
@@ -199,7 +199,7 @@ def test_client_that_reads_no_push_is_cut_off_once(
         (BufferLimit(0, 100 * MIB, 60), 61, False),
     ],
 )
-def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
+def test_client_that_reads_no_pushes_is_cut_off_at_its_output_buffer_limit(
     caplog: pytest.LogCaptureFixture, limit: BufferLimit, later_s: int, is_cut_off: bool
 ) -> None:
     """The soft limit also applies if no further push comes."""
@@ -217,7 +217,7 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
     assert ("for 127.0.0.1:7, more than client-output-buffer-limit" in caplog.text) is is_cut_off
 
 
-def test_requests_of_a_client_that_never_reads_then_buffer_space_is_left_for_others() -> None:
+def test_client_that_never_reads_leaves_request_buffer_space_for_others() -> None:
     """Each client gets as much as it leaves free. Consumed or dropped requests free space again."""
     waiting, kept = ReplySender(REAL_CLOCK, 8 * MIB), []
     for _ in range(3):
@@ -239,7 +239,7 @@ def test_requests_of_a_client_that_never_reads_then_buffer_space_is_left_for_oth
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_forty_clients_that_read_no_large_reply_take_little_memory_and_stop_nobody(
+def test_forty_unread_replies_of_one_large_value_take_little_memory(
     stack: ExitStack,
 ) -> None:
     """Forty copies of the value would take over a GiB. A client that reads gets all of its reply."""

@@ -34,7 +34,7 @@ def pubsub() -> PubSub:
     return PubSub(nullcontext())
 
 
-def test_subscriber_gets_what_comes_between_its_confirmations(pubsub: PubSub) -> None:
+def test_subscriber_gets_only_messages_between_subscribe_and_unsubscribe(pubsub: PubSub) -> None:
     """So a client knows from when on it misses nothing."""
     listener = Listener()
 
@@ -52,7 +52,7 @@ def test_subscriber_gets_what_comes_between_its_confirmations(pubsub: PubSub) ->
     ]
 
 
-def test_message_comes_once_for_the_channel_and_for_each_pattern(pubsub: PubSub) -> None:
+def test_subscriber_gets_a_message_once_per_matching_channel_and_pattern(pubsub: PubSub) -> None:
     """As in Redis, where the number of receivers counts such a client several times."""
     listener = Listener()
     pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"a1"])
@@ -70,7 +70,7 @@ def test_message_comes_once_for_the_channel_and_for_each_pattern(pubsub: PubSub)
         (SubscriptionKind.PATTERN, [b"__keyspace@*", b"__k?y*", b"*:expired"], [b"news*", b"_x*"]),
     ],
 )
-def test_disconnect_concerns_only_those_who_may_listen_to_the_prefix(
+def test_disconnect_by_channel_prefix_hits_only_subscribers_that_may_match(
     pubsub: PubSub, kind: SubscriptionKind, concerned: list[bytes], others: list[bytes]
 ) -> None:
     clients = {name: Mock(protocol=2) for name in concerned + others}
@@ -82,7 +82,7 @@ def test_disconnect_concerns_only_those_who_may_listen_to_the_prefix(
     assert [name for name, each in clients.items() if each.socket.disconnect.called] == concerned
 
 
-def test_shard_channels_are_apart(pubsub: PubSub) -> None:
+def test_shard_channels_are_separate_from_channels_and_patterns(pubsub: PubSub) -> None:
     """They have their own names and their own count; patterns do not match them."""
     listener = Listener()
     pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"a"])
@@ -93,7 +93,7 @@ def test_shard_channels_are_apart(pubsub: PubSub) -> None:
     assert listener.heard[2:] == ["ssubscribe a :1", "smessage a x"]
 
 
-def test_nothing_is_left_of_a_subscriber_that_leaves(pubsub: PubSub) -> None:
+def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> None:
     """A server sees millions of them come and go."""
     listener, other = Listener(), Listener(3)
     for kind in SubscriptionKind:
@@ -109,7 +109,7 @@ def test_nothing_is_left_of_a_subscriber_that_leaves(pubsub: PubSub) -> None:
     assert pubsub.publish(b"a", b"x") == 0
 
 
-def test_subscriber_when_it_listens_to_too_much_then_refused(
+def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
     pubsub: PubSub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each name takes memory here. What it listens to already is no more, however often it asks."""
@@ -130,7 +130,9 @@ def test_subscriber_when_it_listens_to_too_much_then_refused(
 
 
 @pytest.mark.parametrize(("protocol", "mark"), [(2, "*"), (3, ">")])
-def test_message_is_an_array_or_a_push(server: TCPServer, protocol: int, mark: str) -> None:
+def test_pubsub_message_is_an_array_in_resp2_and_a_push_in_resp3(
+    server: TCPServer, protocol: int, mark: str
+) -> None:
     """RESP2 has no type for what nobody asked for."""
     subscriber, publisher = RawClient(server, protocol), RawClient(server)
 
@@ -142,7 +144,7 @@ def test_message_is_an_array_or_a_push(server: TCPServer, protocol: int, mark: s
     subscriber.expect(f"{mark}3 $7 message $1 a $5 hello")
 
 
-def test_replies_and_confirmations_come_in_order(server: TCPServer) -> None:
+def test_pipelined_replies_and_subscribe_confirmations_keep_their_order(server: TCPServer) -> None:
     """Also when the requests come together, and when the client unsubscribes in between."""
     client = RawClient(server)
 
@@ -154,7 +156,7 @@ def test_replies_and_confirmations_come_in_order(server: TCPServer) -> None:
     client.expect("$1 v *3 $11 unsubscribe $-1 :0")
 
 
-def test_subscriber_in_resp2_may_only_subscribe(server: TCPServer) -> None:
+def test_subscriber_may_run_ordinary_commands_only_in_resp3(server: TCPServer) -> None:
     """A reply could be taken for a message. In RESP3 nothing is forbidden."""
     client, modern = RawClient(server), RawClient(server, 3)
 
@@ -167,7 +169,9 @@ def test_subscriber_in_resp2_may_only_subscribe(server: TCPServer) -> None:
     modern.expect(">3 $9 subscribe $1 b :1 :0 >3 $7 message $1 b $1 x :1 +PONG")
 
 
-def test_transaction_publishes_after_its_writes(node: PromptNode, server: TCPServer) -> None:
+def test_publish_inside_a_transaction_reaches_subscribers(
+    node: PromptNode, server: TCPServer
+) -> None:
     """Celery stores a result and announces it like this."""
     agree_on(node.store, PROGRAM.level)
     subscriber, client = RawClient(server), RawClient(server)
@@ -219,7 +223,7 @@ def test_subscriber_that_does_not_read_is_cut_off(server: TCPServer) -> None:
         raise ConnectionError
 
 
-def test_subscriber_that_goes_is_forgotten(server: TCPServer) -> None:
+def test_subscriptions_end_when_the_client_quits_or_disconnects(server: TCPServer) -> None:
     """Whether it says QUIT or just closes."""
     polite, rude, client = RawClient(server), RawClient(server), RawClient(server)
     for subscriber in (polite, rude):
@@ -236,7 +240,7 @@ def test_subscriber_that_goes_is_forgotten(server: TCPServer) -> None:
         client.file.read(len(b"$1\r\na\r\n"))
 
 
-def test_channel_when_its_name_is_very_long_then_refused(server: TCPServer) -> None:
+def test_overlong_channel_name_is_refused(server: TCPServer) -> None:
     """Every pattern that somebody listens to is compared with it."""
     name = "n" * (CHANNEL_BYTES_MAX + 1)
     client = RawClient(server)

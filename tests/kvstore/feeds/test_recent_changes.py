@@ -20,7 +20,7 @@ def change(key: bytes, revision: int) -> Change:
     return 0, key, revision, b"string", b"x"
 
 
-def test_changes_when_asked_for_after_a_revision_then_all_later_ones_come() -> None:
+def test_change_history_returns_all_changes_after_a_revision() -> None:
     recent = RecentChanges(10, bytes_max=1000)
     for revision in (11, 13, 14):
         recent.add(revision, (change(b"k", revision),), 10)
@@ -31,7 +31,7 @@ def test_changes_when_asked_for_after_a_revision_then_all_later_ones_come() -> N
     assert not recent.after(14, 9)
 
 
-def test_changes_when_they_are_too_many_then_the_oldest_are_forgotten() -> None:
+def test_full_change_history_drops_its_oldest_changes() -> None:
     recent = RecentChanges(0, bytes_max=100)
     for revision in range(1, 12):
         recent.add(revision, (change(b"k", revision),), 10)
@@ -40,7 +40,7 @@ def test_changes_when_they_are_too_many_then_the_oldest_are_forgotten() -> None:
     assert [revision for revision, _ in recent.after(4, 99)] == [5, 6, 7, 8, 9, 10, 11]
 
 
-def test_change_when_larger_than_all_that_may_be_kept_then_it_alone_is_known() -> None:
+def test_oversized_change_evicts_all_others_from_the_change_history() -> None:
     recent = RecentChanges(0, bytes_max=100)
     recent.add(1, (change(b"k", 1),), 10)
     recent.add(2, (change(b"k", 2),), 1000)
@@ -49,7 +49,7 @@ def test_change_when_larger_than_all_that_may_be_kept_then_it_alone_is_known() -
     assert [revision for revision, _ in recent.after(1, 9)] == [2]
 
 
-def test_sets_when_they_came_together_then_each_has_its_revision() -> None:
+def test_each_set_in_a_batch_gets_its_own_revision() -> None:
     data = b"".join(encode_request([b"SET", key, b"x"]) for key in (b"a", b"b", b"a"))
 
     assert [*iter_changes_by_revision(9, data)] == [
@@ -61,7 +61,7 @@ def test_sets_when_they_came_together_then_each_has_its_revision() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_watchers_when_they_come_and_go_then_each_is_found_by_its_patterns(seed: int) -> None:
+def test_watch_index_finds_the_same_watchers_as_matching_each_pattern(seed: int) -> None:
     """Compared with matching each pattern in turn."""
     random = Random(seed)
     index = WatchIndex[int]()
@@ -87,7 +87,7 @@ def test_watchers_when_they_come_and_go_then_each_is_found_by_its_patterns(seed:
     assert not index.may_match(keys)
 
 
-def test_message_when_a_write_changed_several_keys_then_only_the_last_event_has_an_id() -> None:
+def test_only_the_last_server_sent_event_of_a_multi_key_write_has_an_id() -> None:
     """A browser comes back with the last id, and must not miss the others."""
     changes = [change(b"a", 7), (0, b"b", 7, b"none", None)]
 

@@ -21,7 +21,7 @@ def sources() -> str:
     return "".join((ROOT / name).read_text() for name in FILES)
 
 
-def test_each_code_has_an_incident():
+def test_each_problem_code_is_provoked_by_a_test():
     """Add an ``@incident`` to ``test_matrix.py``, or mark a test with ``@provokes``."""
     declared = re.findall(
         r"^@(?:incident|provokes)\(\s*((?:Code\.\w+(?:, )?)+)", sources(), re.MULTILINE
@@ -30,7 +30,7 @@ def test_each_code_has_an_incident():
     assert set(re.findall(r"Code\.(\w+)", " ".join(declared))) == set(Code)
 
 
-def test_each_command_in_a_cure_is_run():
+def test_each_command_that_a_problem_recommends_is_run_by_a_test():
     """Let the code's incident run ``cure_command(code, command)``."""
     commands = {
         (code.value, text)
@@ -42,11 +42,11 @@ def test_each_command_in_a_cure_is_run():
     assert commands == set(re.findall(r'cure_command\(\s*Code\.(\w+),\s*"(.+?)"', sources()))
 
 
-def test_each_alarm_of_raft_has_a_code():
+def test_each_raft_alarm_has_a_problem_code():
     assert {kind.name for kind in AlarmKind} <= set(Code)
 
 
-def test_each_flaw_has_an_alert():
+def test_each_warning_or_critical_problem_code_has_a_prometheus_alert():
     rules = re.findall(r"kv_problem\{(.*?)\}", (ROOT / "deploy/alerts.yml").read_text())
 
     def matches(rule: str, code: Code) -> bool:

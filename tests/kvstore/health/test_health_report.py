@@ -58,7 +58,7 @@ def with_third(third):
         (with_third(replace(as_learner(member(3)), link="timed out")), Code.LEARNER_AWAY),
     ],
 )
-def test_problem_is_derived_from_the_facts(facts, code):
+def test_node_status_maps_to_the_expected_problem_code(facts, code):
     assert [each.code for each in node_problems(facts)] == [code] * bool(code)
 
 
@@ -75,7 +75,7 @@ def test_problem_is_derived_from_the_facts(facts, code):
     ],
 )
 @pytest.mark.parametrize("has_codes", [True, False], ids=["today", "before 0.9.0"])
-def test_stranded_cluster_is_told_whether_the_missing_node_runs(
+def test_advice_for_a_cluster_that_lacks_writes_says_if_the_needed_node_runs(
     role, cluster_id, advice, has_codes
 ):
     lack = "node2 lacks writes that the witness no longer has in its log"
@@ -100,7 +100,7 @@ def hearing(name, *problems):
     return HealthReport(READY, [], {name: PeerReport(problems, 0, 0.0)})
 
 
-def test_follower_that_is_cut_off_accuses_nobody_else():
+def test_partitioned_follower_does_not_report_other_nodes_as_down():
     lost = Problem.of(Code.NO_MAJORITY, "no majority can be reached", "node3")
 
     report = hearing("node3", lost, Problem.of(Code.NODE_DOWN, "no answer", "node1"))
@@ -115,14 +115,16 @@ def test_node_is_not_healthy_once_its_primary_has_lost_the_majority():
     assert report.headline == "Not healthy: node1 can't reach a majority of the voters."
 
 
-def test_headline_does_not_count_on_a_silent_member():
+def test_health_headline_excludes_a_silent_member_from_the_failure_tolerance():
     report = HealthReport(READY, node_problems(with_third(replace(member(3), silent_s=4))), {})
 
     assert report.headline.endswith("2 of 3 nodes tolerate 0 failures.")
 
 
 @pytest.mark.parametrize(("ttl_s", "codes"), [(None, [Code.MEMORY_LOW]), (999, [])])
-def test_keys_that_can_be_evicted_hide_no_others(server, node, clock, ttl_s, codes):
+def test_memory_low_warning_counts_only_keys_that_cannot_be_evicted(
+    server, node, clock, ttl_s, codes
+):
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 100_000, "maxmemory-policy", "volatile-lru")
@@ -135,7 +137,7 @@ def test_keys_that_can_be_evicted_hide_no_others(server, node, clock, ttl_s, cod
     assert [each.code for each in problems if "MEMORY" in each.code] == codes
 
 
-def test_restore_that_waits_for_a_forgotten_node_is_no_lost_majority():
+def test_restore_blocked_by_an_old_node_is_not_reported_as_a_lost_majority():
     old = NodeReport("c", 3, role="SECONDARY", cluster_id="old", voters=3, serving=False)
     old = replace(old, alive=True, unreachable={"a": "refused", "b": "refused"})
     waiting = NodeReport("a", 1, role="SECONDARY", alive=True, restore_waits_for="h:3")

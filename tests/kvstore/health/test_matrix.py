@@ -475,7 +475,7 @@ def node_has_no_primary(stage):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_every_tool_names_the_problem_until_it_is_cured(name, start):
+def test_every_monitoring_tool_reports_a_problem_until_it_is_fixed(name, start):
     code, words, flags, play = INCIDENTS[name]
     stage = start(*flags)
     stage.await_silence()
@@ -510,7 +510,7 @@ DRAWN = {
 @pytest.mark.exhaustive
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
 @pytest.mark.parametrize("name", DRAWN)
-def test_page_draws_what_its_text_says(name, start):
+def test_status_page_diagram_matches_the_reported_problem(name, start):
     code, _, flags, play = INCIDENTS[name]
     gone, words = DRAWN[name]
     stage = start(*flags)
@@ -529,7 +529,7 @@ def test_page_draws_what_its_text_says(name, start):
 
 
 @provokes(Code.NO_MAJORITY)
-def test_every_tool_names_a_lost_majority(start):
+def test_every_monitoring_tool_reports_a_lost_majority(start):
     stage = start()
     stage.primary.crash()
     stage.third.crash()
@@ -543,7 +543,7 @@ def test_every_tool_names_a_lost_majority(start):
 
 @provokes(Code.OLD_VERSION)
 @pytest.mark.cluster
-def test_member_of_an_older_version_is_named(tmp_path):
+def test_status_names_members_that_run_an_older_version(tmp_path):
     """It gets and sends no reports, and would not understand who has paused the clients."""
     with Cluster(*SHORT_TIMERS, server_script=older_program(tmp_path, "0.8.0")) as cluster:
         cluster.run_program(SERVER_SCRIPT)
@@ -564,7 +564,7 @@ def test_member_of_an_older_version_is_named(tmp_path):
 
 
 @pytest.mark.cluster
-def test_cluster_whose_frozen_node_has_woken_shows_nothing():
+def test_no_problem_is_reported_after_a_frozen_node_resumes():
     with Cluster(*SHORT_TIMERS) as cluster:
         primary, frozen = cluster.primary(), cluster.secondaries()[0]
         cluster.suspend(frozen)
@@ -581,7 +581,7 @@ def test_cluster_whose_frozen_node_has_woken_shows_nothing():
 
 
 @provokes(Code.LOGIN_REFUSED)
-def test_tool_whose_login_is_refused_names_that_and_no_outage(start):
+def test_refused_login_is_reported_as_such_and_not_as_an_outage(start):
     stage = start()
     stage.admin.call("ACL", "SETUSER", "default", ">secret")
     stage.cluster.eventually(lambda: not any(n.status() for n in stage.cluster.nodes), "it applies")
@@ -593,7 +593,7 @@ def test_tool_whose_login_is_refused_names_that_and_no_outage(start):
 
 
 @provokes(Code.LOST_ENTRIES)
-def test_node_says_what_the_primary_knows_about_it(start):
+def test_follower_status_shows_lost_entries_that_the_primary_detected(start):
     stage = start()
     progress = stage.primary.raft.driver.core.leadership.progress
     progress[stage.third.raft.identity.member_id].has_lost_entries = True
@@ -628,7 +628,7 @@ def test_expired_certificate_is_critical_until_it_is_renewed(start, tmp_path):
 
 @provokes(Code.REMOVED)
 @pytest.mark.exhaustive
-def test_node_that_has_missed_its_removal_is_named(start):
+def test_status_reports_a_node_that_missed_its_own_removal(start):
     stage = start()
     stage.cluster.cut_off = stage.third.raft.identity.member_id
     stage.admin.call("MEMBER", "REMOVE", "node3")
@@ -641,7 +641,7 @@ def test_node_that_has_missed_its_removal_is_named(start):
 @provokes(Code.OTHER)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_trouble_of_a_version_without_codes_is_shown(tmp_path):
+def test_status_shows_warnings_of_an_old_version_without_problem_codes(tmp_path):
     flags = *SHORT_TIMERS, "--preferred-primary=node9"
     with Cluster(*flags, server_script=older_program(tmp_path, "0.8.0")) as cluster:
         [problem] = cluster.manager.health().problems
@@ -650,7 +650,7 @@ def test_trouble_of_a_version_without_codes_is_shown(tmp_path):
     assert "node9 is no member" in problem.text
 
 
-def test_cluster_under_load_shows_nothing(start):
+def test_healthy_cluster_under_load_reports_no_problems(start):
     stage, stop = start(), threading.Event()
     stage.await_silence()
 
@@ -671,7 +671,7 @@ def test_cluster_under_load_shows_nothing(start):
     assert not any(lists)
 
 
-def test_tools_stay_out_of_their_own_reports(start):
+def test_top_excludes_the_requests_of_the_monitoring_tools(start):
     stage = start()
     stage.admin.call("MSET", *(word for n in range(50) for word in (f"key:{n}", "x")))
     stage.admin.call("CONFIG", "RESETSTAT")

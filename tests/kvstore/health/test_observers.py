@@ -72,7 +72,9 @@ def observe(*asked) -> dict[str, str]:
     ("fault", "code"),
     [("kill", Code.NODE_DOWN), ("freeze", Code.NODE_DOWN), ("partition", Code.LINK_CUT)],
 )
-def test_only_a_node_that_nobody_hears_is_to_be_started_or_killed(fault, code, was_primary):
+def test_status_advises_a_restart_for_a_dead_node_but_not_a_partitioned_one(
+    fault, code, was_primary
+):
     with Cluster(3) as cluster:
         primary = cluster.primary()
         victim = next(each for each in cluster.nodes if (each is primary) == was_primary)
@@ -112,7 +114,7 @@ def hidden_from_tool(*nodes: Node) -> Iterator[None]:
 
 
 @provokes(Code.NOT_REACHED)
-def test_node_that_only_the_tool_cannot_reach_is_not_down(start):
+def test_node_that_only_kv_cluster_cannot_reach_is_not_reported_as_down(start):
     stage = start()
     stage.await_silence()
     first, second, third = stage.cluster.nodes
@@ -137,7 +139,7 @@ def test_node_that_only_the_tool_cannot_reach_is_not_down(start):
 @provokes(Code.LINK_CUT)
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("other", ["primary", "watched"])
-def test_cut_link_is_no_dead_node(other, start):
+def test_broken_link_between_two_nodes_is_not_reported_as_a_dead_node(other, start):
     stage = start()
     pair = stage.third, getattr(stage, other)
     with ExitStack() as stack:
@@ -187,7 +189,7 @@ def loading(node: Node) -> Iterator[None]:
 
 @provokes(Code.CATCHING_UP)
 @pytest.mark.exhaustive
-def test_node_that_loads_its_data_is_not_down(start):
+def test_node_that_loads_its_data_is_not_reported_as_down(start):
     stage = start()
     with loading(stage.third):
         stage.await_tools(lambda text: Code.CATCHING_UP in text and Code.NODE_DOWN not in text)
@@ -202,7 +204,7 @@ def test_node_that_loads_its_data_is_not_down(start):
 @provokes(Code.NODE_EMPTY)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_voters_that_run_with_empty_disks_are_not_to_be_started(tmp_path):
+def test_status_does_not_advise_starting_voters_that_run_with_empty_disks(tmp_path):
     with processes.Cluster(*processes.SHORT_TIMERS) as cluster:
         cluster.kill("node2", "node3")
         flags = [f"--join={cluster.address('node1')}"]
@@ -247,7 +249,7 @@ def running(name: str, port: int, directory: Path, *flags: str) -> Iterator[None
 @provokes(Code.NOT_JOINED)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_nodes_that_wait_for_a_third_are_not_to_be_started(tmp_path):
+def test_status_does_not_advise_starting_nodes_that_wait_to_bootstrap(tmp_path):
     ports = find_free_ports(6)
     addresses = [Address("127.0.0.1", port) for port in ports[:3]]
     flags = f"--join={','.join(map(str, addresses))}", "--bootstrap-expect=3"
@@ -263,7 +265,7 @@ def test_nodes_that_wait_for_a_third_are_not_to_be_started(tmp_path):
     assert not advisers({"cures": " ".join(each.cure for each in status.problems)})
 
 
-def test_node_that_loads_the_data_of_redis_waits_for_nobody():
+def test_node_that_loads_redis_data_is_reported_as_catching_up():
     identity, text = Identity("", "m", "node1"), "this node is loading Redis' data"
     fields = unjoined_fields(identity, text, parse_settings([], {}), 0.0, is_loading=True)
     row = NodeReport("", 6379).with_status_reply(json.loads(json.dumps(fields)))
@@ -274,7 +276,7 @@ def test_node_that_loads_the_data_of_redis_waits_for_nobody():
     assert {each.code for each in status.problems} == {Code.CATCHING_UP}
 
 
-def test_nodes_that_never_existed_are_not_down(tmp_path):
+def test_status_does_not_report_default_nodes_that_never_existed_as_down(tmp_path):
     """Without a cluster of its own, the manager looks at the ports of the default one."""
     with local_cluster(tmp_path, nodes=1) as cluster:
         manager = ClusterManager(3, cluster.nodes[0].address[1], tmp_path)
@@ -292,7 +294,7 @@ def test_nodes_that_never_existed_are_not_down(tmp_path):
     assert not status.problems
 
 
-def test_node_of_an_older_version_gets_no_dead_node_killed():
+def test_advice_to_kill_a_node_sent_by_an_older_version_is_not_shown():
     """0.9.0 sends its own cure with each problem."""
     [sent] = to_json([Problem.of(Code.NODE_DOWN, "node3 does not answer node1", "node3")])
 

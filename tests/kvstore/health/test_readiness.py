@@ -94,7 +94,7 @@ def test_slow_nodes_slow_disks_and_cut_links_are_in_the_status_and_the_metrics(
 
 
 @pytest.mark.slow
-def test_node_that_is_only_busy_is_no_trouble(
+def test_status_reports_no_trouble_for_a_node_that_is_only_busy(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     busy = replace(member(1), is_busy=True, round_trip_ms=900)
@@ -104,7 +104,7 @@ def test_node_that_is_only_busy_is_no_trouble(
 
 
 @pytest.mark.slow
-def test_preferred_primary_when_it_is_no_member_then_the_status_warns(
+def test_status_warns_when_the_preferred_primary_is_not_a_member(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = service_with(replace(READY, members=READY.members[:2]), port, monkeypatch)
@@ -112,7 +112,7 @@ def test_preferred_primary_when_it_is_no_member_then_the_status_warns(
     assert "--preferred-primary has no effect: node3 is no member" in fields_of(service)["trouble"]
 
 
-def test_preferred_primary_when_it_can_never_lead_then_the_warning_says_why() -> None:
+def test_warning_says_why_the_preferred_primary_can_never_lead() -> None:
     """A learner that is about to get its vote is no reason, nor is a cluster that is not there yet."""
 
     def warning(status: NodeStatus) -> str:

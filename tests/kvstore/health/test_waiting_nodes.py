@@ -149,7 +149,7 @@ WAITS = (
 
 
 @pytest.mark.parametrize("wait", sample(WAITS, every=5, offset=1))
-def test_each_place_says_what_the_node_has_and_waits_for(wait, machines: Machines) -> None:
+def test_every_status_output_says_what_a_starting_node_waits_for(wait, machines: Machines) -> None:
     words, keys = wait(machines)
 
     def find_silent_places() -> dict[str, str]:
@@ -161,7 +161,7 @@ def test_each_place_says_what_the_node_has_and_waits_for(wait, machines: Machine
     assert keys == "0" or "has joined" not in status
 
 
-def test_node_that_loads_its_state_says_how_far_it_is(tmp_path: Path) -> None:
+def test_loading_node_reports_its_progress_in_percent(tmp_path: Path) -> None:
     with load_progress.report_load_progress(tmp_path, REAL_CLOCK) as report:
         report(37, 100)
         assert load_progress.own_loading_text(tmp_path) == "this node is loading its data: 37%"

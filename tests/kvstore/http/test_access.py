@@ -104,7 +104,7 @@ def login(password: str, user: str = "default") -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("path", "body"), [("/", None), ("/command", '["GET", "k"]')])
-def test_name_of_another_site_when_it_leads_here_then_a_made_up_login_does_not_help(
+def test_http_port_rejects_a_foreign_host_header_even_with_a_made_up_login(
     port: HttpServer, path: str, body: str | None
 ) -> None:
     """A page may let its own name lead to this host, and send what it likes."""
@@ -115,7 +115,7 @@ def test_name_of_another_site_when_it_leads_here_then_a_made_up_login_does_not_h
 
 
 @pytest.mark.slow
-def test_password_when_there_is_one_then_all_but_health_needs_it(guarded: HttpServer) -> None:
+def test_all_http_routes_except_health_checks_need_the_password(guarded: HttpServer) -> None:
     name = {"Host": "kv.example"}  # any will do then
     assert ask(guarded, "/readyz", headers=name) == 200
     for path in ("/", "/metrics", "/status.json", "/backup", "/changes?keys=a"):
@@ -125,7 +125,7 @@ def test_password_when_there_is_one_then_all_but_health_needs_it(guarded: HttpSe
 
 
 @pytest.mark.slow
-def test_node_when_it_is_not_ready_then_unauthenticated_clients_see_no_other_members(
+def test_unready_node_hides_cluster_details_from_unauthenticated_http_clients(
     port: HttpServer, guarded: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     why = (503, "another node is the primary\n")
@@ -147,7 +147,7 @@ def test_node_when_it_is_not_ready_then_unauthenticated_clients_see_no_other_mem
 
 
 @pytest.mark.slow
-def test_backup_when_a_user_may_not_read_all_keys_then_it_gets_none(guarded: HttpServer) -> None:
+def test_http_backup_is_forbidden_for_a_user_who_cannot_read_all_keys(guarded: HttpServer) -> None:
     assert guarded.service is not None
     bob = with_rules(new_user("bob"), b"on >pw ~a:* +@all".split())
     write(guarded.service.store, b"SYSTEM", USER + b"bob", b"0", bob.text.encode())
@@ -168,18 +168,18 @@ def test_backup_when_a_user_may_not_read_all_keys_then_it_gets_none(guarded: Htt
         ({"Content-Type": "text/plain"}, 415),  # as a form of any site can send it
     ],
 )
-def test_command_when_the_browser_names_another_site_then_it_is_refused(
+def test_http_command_from_another_origin_is_refused(
     port: HttpServer, headers: dict[str, str], status: int
 ) -> None:
     assert ask(port, "/command", '["GET", "k"]', {"Host": OWN, **headers}) == status
 
 
 @pytest.mark.parametrize("code", ["é", "abc"])
-def test_login_when_it_is_no_base64_then_it_is_refused(port: HttpServer, code: str) -> None:
+def test_http_basic_auth_with_invalid_base64_is_refused(port: HttpServer, code: str) -> None:
     assert ask(port, "/", headers={"Authorization": f"Basic {code}"}) == 400
 
 
-def test_command_when_it_is_nested_without_end_then_it_is_refused(
+def test_deeply_nested_json_command_is_refused_before_parsing(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Python's reader would end the process."""
@@ -190,13 +190,13 @@ def test_command_when_it_is_nested_without_end_then_it_is_refused(
 
 
 @pytest.mark.slow
-def test_command_when_nobody_is_logged_in_then_it_is_not_even_read(guarded: HttpServer) -> None:
+def test_http_command_body_is_not_parsed_before_authentication(guarded: HttpServer) -> None:
     assert ask(guarded, "/command", "no JSON") == 401
     assert ask(guarded, "/command", "no JSON", login("open sesame")) == 400
 
 
 @pytest.mark.slow
-def test_certificate_when_clients_have_to_show_one_then_all_but_health_needs_it(
+def test_all_http_routes_except_health_checks_need_the_client_certificate(
     tmp_path: Path,
 ) -> None:
     """Load balancers have none."""
@@ -227,7 +227,7 @@ def test_certificate_when_clients_have_to_show_one_then_all_but_health_needs_it(
 
 
 @pytest.mark.slow
-def test_changes_when_followed_over_tls_then_a_user_gets_the_keys_that_it_may_read(
+def test_https_change_feed_sends_only_keys_that_the_user_may_read(
     tmp_path: Path,
 ) -> None:
     files = make_certificates(tmp_path)
@@ -255,7 +255,7 @@ def test_changes_when_followed_over_tls_then_a_user_gets_the_keys_that_it_may_re
 
 
 @pytest.mark.slow
-def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_sent(
+def test_http_change_feed_closes_if_its_user_is_deleted_just_after_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Just before the node knows who it is that follows."""
@@ -282,7 +282,7 @@ def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_sent
             assert not there.getresponse().read(), "the connection ends"
 
 
-def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpServer) -> None:
+def test_head_request_for_the_change_feed_ends_without_a_body(port: HttpServer) -> None:
     assert port.service is not None
     agree_on(port.service.store, PROGRAM.level)
     with socket.create_connection(port.socket.getsockname(), timeout=30.0) as there:
@@ -292,7 +292,7 @@ def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpServer) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("message", ["GET /livez HTTP/1.1\r\n", WRONG_LOGIN])
-def test_health_when_all_connection_slots_are_taken_then_is_still_answered(
+def test_livez_answers_while_all_http_connection_slots_are_taken(
     guarded: HttpServer, message: str
 ) -> None:
     """Somebody would take the node for dead, and restart it."""
@@ -304,7 +304,7 @@ def test_health_when_all_connection_slots_are_taken_then_is_still_answered(
 
 
 @pytest.mark.slow
-def test_changes_when_all_keys_have_moved_away_then_nobody_waits_for_them_here(
+def test_http_change_feed_answers_503_after_the_keys_have_migrated_away(
     guarded: HttpServer,
 ) -> None:
     assert guarded.service is not None
@@ -333,7 +333,7 @@ IN_DATABASE_1 = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), IN_DATABASE_1)
-def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
+def test_http_routes_refuse_other_databases_to_a_user_without_select(
     guarded: HttpServer, path: str, body: str | None
 ) -> None:
     status, text = answer(guarded, path, body, add_user(guarded, "~* +@all -select"))
@@ -350,7 +350,7 @@ def test_database_when_the_user_may_not_select_it_then_no_route_shows_it(
     ],
 )
 @pytest.mark.slow
-def test_route_when_it_is_forbidden_then_acl_log_has_it(
+def test_forbidden_http_route_is_recorded_in_the_acl_log(
     guarded: HttpServer, path: str, body: str | None
 ) -> None:
     assert guarded.service is not None

@@ -84,7 +84,7 @@ def do(port: HttpServer, *args: str) -> object:
 
 
 @pytest.mark.slow
-def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_it_is_lost(
+def test_slow_http_reader_gets_a_large_value_whole_without_blocking_others(
     port: HttpServer,
 ) -> None:
     """GETDEL has deleted it, so nobody else could get it."""
@@ -100,7 +100,7 @@ def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_
     assert value(sock) == text
 
 
-def test_element_when_its_response_can_not_be_sent_then_the_next_client_gets_it(
+def test_http_blpop_element_is_requeued_if_the_response_cannot_be_sent(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert do(port, "RPUSH", "jobs1", "1") == 1
@@ -113,7 +113,7 @@ def test_element_when_its_response_can_not_be_sent_then_the_next_client_gets_it(
     assert do(port, "LPOP", "jobs1") == "1"
 
 
-def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: HttpServer) -> None:
+def test_http_blpop_takes_no_element_after_its_client_disconnects(port: HttpServer) -> None:
     wait(port, "BLPOP", "jobs2", "0").close()
     eventually(lambda: not service_of(port).clients, "the wait has ended")
     assert do(port, "RPUSH", "jobs2", "1") == 1
@@ -121,7 +121,7 @@ def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: H
 
 
 @pytest.mark.parametrize("resets", [False, True])
-def test_element_when_it_was_read_then_it_does_not_come_back(
+def test_http_blpop_element_is_not_requeued_after_the_client_read_it(
     port: HttpServer, *, resets: bool
 ) -> None:
     sock = wait(port, "BLPOP", "jobs3", "0")
@@ -137,7 +137,7 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
 
 
 @pytest.mark.slow
-def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpServer) -> None:
+def test_http_blpop_is_disconnected_when_its_user_is_deleted(port: HttpServer) -> None:
     service = service_of(port)
     ann = with_rules(new_user("ann"), b"on >pw ~* +@all".split())
     write(service.store, b"SYSTEM", USER + b"ann", b"0", ann.text.encode())
@@ -154,7 +154,7 @@ def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpS
 
 
 @pytest.mark.slow
-def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_many_clients(
+def test_blocked_http_commands_count_toward_maxclients_without_blocking_livez(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each counts towards --max-clients, and takes no connection slot from other HTTP requests."""
@@ -185,7 +185,7 @@ def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_m
         (["EXPIRE", "k", "soon"], "value is not an integer or out of range"),
     ],
 )
-def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
+def test_invalid_http_command_gets_the_same_error_as_over_resp(
     port: HttpServer, args: list[str], message: str
 ) -> None:
     status, text = answer(port, "/command", json.dumps(args))
@@ -193,7 +193,7 @@ def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
     assert json.loads(text) == {"status": "ERROR", "code": "BAD_REQUEST", "message": message}
 
 
-def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_answer(
+def test_http_client_gets_its_response_despite_unread_request_bytes(
     port: HttpServer,
 ) -> None:
     """A connection that is closed on unread bytes is reset, and the answer lost."""
@@ -204,7 +204,7 @@ def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_ans
 
 
 @pytest.mark.slow
-def test_body_when_the_client_asks_whether_to_send_it_then_it_may(port: HttpServer) -> None:
+def test_http_command_supports_expect_100_continue(port: HttpServer) -> None:
     with socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         sock.sendall(
             b"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"

@@ -54,7 +54,7 @@ def add_user(port: HttpServer, rules: bytes) -> dict[str, str]:
     return login("pw", "ann")
 
 
-def test_scan_sends_its_progress_and_then_the_report(port: HttpServer) -> None:
+def test_http_memory_scan_streams_its_progress_before_the_report(port: HttpServer) -> None:
     *steps, last = lines(port, "all")
 
     assert len(steps) >= 5
@@ -62,14 +62,14 @@ def test_scan_sends_its_progress_and_then_the_report(port: HttpServer) -> None:
     assert last["report"]["largest_keys"][0]["key"].encode(errors="surrogateescape") == MARKUP
 
 
-def test_scan_shows_only_what_the_user_may_read(port: HttpServer) -> None:
+def test_http_memory_scan_shows_only_keys_that_the_user_may_read(port: HttpServer) -> None:
     report = lines(port, "sample", add_user(port, b"+@all ~user:*"))[-1]["report"]
 
     assert "img" not in json.dumps(report)
     assert report["unreadable"]["keys"] == 1
 
 
-def test_scan_when_the_permission_is_withdrawn_then_it_ends_with_an_error(
+def test_http_memory_scan_ends_with_an_error_when_its_permission_is_revoked(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def summarize(*args: Any) -> object:
@@ -93,7 +93,7 @@ def test_scan_when_the_permission_is_withdrawn_then_it_ends_with_an_error(
         ("?scan=all", b"+@all", {"Sec-Fetch-Site": "cross-site"}, 403),
     ],
 )
-def test_request_is_checked(
+def test_http_memory_route_checks_permissions_query_and_origin(
     port: HttpServer, query: str, rules: bytes, headers: dict[str, str], status: int
 ) -> None:
     assert answer(port, f"/memory{query}", headers=add_user(port, rules) | headers)[0] == status
@@ -120,7 +120,7 @@ def analyze(browser: Browser, button: str) -> str:
 
 
 @pytest.mark.proof
-def test_page_shows_the_limit_at_once_and_the_report_on_a_click(
+def test_status_page_shows_the_memory_report_on_a_click(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_report, "SAMPLE_KEYS", 1000)
@@ -147,7 +147,7 @@ def test_page_shows_the_limit_at_once_and_the_report_on_a_click(
 
 
 @pytest.mark.proof
-def test_page_shows_progress_and_a_stopped_scan_leaves_nothing_behind(
+def test_stopping_a_memory_scan_on_the_status_page_closes_its_client(
     port: HttpServer, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_continue = threading.Semaphore(1)

@@ -54,7 +54,7 @@ def fetch(
         return error.code, error.read()
 
 
-def test_health_when_the_primary_changes_then_load_balancers_find_the_new_one(
+def test_readyz_tells_load_balancers_which_node_is_primary_and_which_can_serve(
     trio: Cluster,
 ) -> None:
     primary = trio.primary()
@@ -82,7 +82,7 @@ def test_health_when_the_primary_changes_then_load_balancers_find_the_new_one(
     assert fetch(url(trio, other, "/livez"))[0] == 200
 
 
-def test_metrics_when_requests_were_done_then_prometheus_can_read_them(trio: Cluster) -> None:
+def test_metrics_route_counts_requests_in_prometheus_format(trio: Cluster) -> None:
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "k", "v")
@@ -99,14 +99,14 @@ def test_metrics_when_requests_were_done_then_prometheus_can_read_them(trio: Clu
     assert found["kv_log_write_duration_seconds_count", None, None] > 0
 
 
-def test_backup_when_fetched_by_curl_then_it_is_intact(trio: Cluster, tmp_path: Path) -> None:
+def test_backup_downloaded_over_http_is_intact(trio: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     _, data = fetch(url(trio, trio.secondaries()[0], "/backup"))
     path.write_bytes(data)
     assert "after entry" in verify(path)
 
 
-def test_command_when_sent_by_the_page_then_it_is_done(trio: Cluster) -> None:
+def test_http_command_route_executes_commands_sent_as_json(trio: Cluster) -> None:
     where = url(trio, trio.primary(), "/command")
     assert fetch(where, ["CAS", "doc", "0", '{"x": 1}'])[0] == 200
     assert json.loads(fetch(where, ["GET", "doc"])[1])["value"] == '{"x": 1}'
@@ -127,7 +127,7 @@ def test_command_when_sent_by_the_page_then_it_is_done(trio: Cluster) -> None:
 
 @pytest.mark.parametrize("start", ["POST /command", "POST /other", "GET /livez", "PUT /x"])
 @pytest.mark.parametrize("size", ["Content-Length: %d", "Transfer-Encoding: chunked"])
-def test_body_of_a_form_when_it_reads_like_a_request_then_it_is_none(
+def test_http_request_smuggled_in_a_form_body_is_not_executed(
     trio: Cluster, start: str, size: str
 ) -> None:
     """A browser lets any page send any text to any port. Nothing in it may count as a request."""
@@ -175,9 +175,7 @@ def save(browser: Browser, text: str | None = None) -> str:
     return str(browser.run("$('outcome').textContent"))
 
 
-def test_page_when_a_browser_opens_it_then_it_shows_the_cluster(
-    trio: Cluster, browser: Browser
-) -> None:
+def test_status_page_shows_cluster_health_in_a_browser(trio: Cluster, browser: Browser) -> None:
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "<b>seen</b>", "v")
@@ -186,7 +184,7 @@ def test_page_when_a_browser_opens_it_then_it_shows_the_cluster(
     browser.wait_for(f"$('verdict').textContent === {json.dumps(healthy)}")
 
 
-def test_page_works_with_the_login_in_its_url(browser: Browser, tmp_path: Path) -> None:
+def test_status_page_works_with_the_login_in_its_url(browser: Browser, tmp_path: Path) -> None:
     (password := tmp_path / "password").touch(0o600)
     password.write_text("a-long-enough-password")
     (port,) = find_free_ports(1)
@@ -198,9 +196,7 @@ def test_page_works_with_the_login_in_its_url(browser: Browser, tmp_path: Path) 
         browser.wait_for("document.getElementById('verdict')?.textContent.startsWith('Healthy')")
 
 
-def test_page_when_a_value_is_saved_then_only_what_was_typed_changes(
-    trio: Cluster, browser: Browser
-) -> None:
+def test_key_editor_saves_exactly_the_typed_text(trio: Cluster, browser: Browser) -> None:
     """JavaScript has other numbers than JSON, so the page must not read the value."""
     primary = trio.primary()
     stored = '{"a":   [1,2],\n "big": 12345678901234567890123, "f": 1.10}'
@@ -223,7 +219,7 @@ def test_page_when_a_value_is_saved_then_only_what_was_typed_changes(
         assert client.ask("GET", "doc") == b"of somebody else"
 
 
-def test_page_when_another_key_is_chosen_while_one_is_saved_then_they_are_not_mixed_up(
+def test_key_editor_does_not_mix_up_keys_when_switching_during_a_save(
     trio: Cluster, browser: Browser
 ) -> None:
     """Else the next Save would put the text of one key into the other."""
@@ -250,7 +246,7 @@ def test_page_when_another_key_is_chosen_while_one_is_saved_then_they_are_not_mi
 @pytest.mark.parametrize(
     ("stored", "shown"), [(b"\xff\xfehello", r"\xff\xfehello"), (b"a\r\nb", "a\nb")]
 )
-def test_page_when_nobody_can_type_a_value_then_it_is_only_shown(
+def test_key_editor_shows_binary_or_crlf_values_read_only(
     trio: Cluster, browser: Browser, stored: bytes, shown: str
 ) -> None:
     primary = trio.primary()
@@ -266,7 +262,7 @@ def test_page_when_nobody_can_type_a_value_then_it_is_only_shown(
         assert client.ask("GET", b"bytes\xff") == stored
 
 
-def test_page_when_delete_is_pressed_then_it_asks_before(trio: Cluster, browser: Browser) -> None:
+def test_key_editor_asks_for_confirmation_before_deleting(trio: Cluster, browser: Browser) -> None:
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "old", "v")
@@ -281,9 +277,7 @@ def test_page_when_delete_is_pressed_then_it_asks_before(trio: Cluster, browser:
         assert client.ask("EXISTS", "old") == 0
 
 
-def test_page_of_a_secondary_when_a_key_is_chosen_then_it_links_to_the_primary(
-    trio: Cluster, browser: Browser
-) -> None:
+def test_key_editor_on_a_secondary_links_to_the_primary(trio: Cluster, browser: Browser) -> None:
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "far", "v")
@@ -298,7 +292,7 @@ def test_page_of_a_secondary_when_a_key_is_chosen_then_it_links_to_the_primary(
     assert browser.run("$('save').disabled && $('delete').disabled && $('value').readOnly")
 
 
-def test_page_shows_a_collection_as_a_table(trio: Cluster, browser: Browser) -> None:
+def test_status_page_shows_a_collection_as_a_table(trio: Cluster, browser: Browser) -> None:
     """A hash by its fields, a stream in time with the latest entry first."""
     primary = trio.primary()
     with trio.resp(primary) as client:
@@ -326,7 +320,7 @@ def test_page_shows_a_collection_as_a_table(trio: Cluster, browser: Browser) -> 
 KEY_ROWS = "[...$('found').rows].map(row => [...row.cells].map(cell => cell.textContent))"
 
 
-def test_page_when_a_database_is_chosen_then_it_lists_and_changes_only_its_keys(
+def test_key_editor_lists_and_changes_only_keys_of_the_chosen_database(
     trio: Cluster, browser: Browser
 ) -> None:
     primary = trio.primary()
@@ -352,7 +346,7 @@ def test_page_when_a_database_is_chosen_then_it_lists_and_changes_only_its_keys(
         assert client.ask("GET", "new") == b"in 3"
 
 
-def test_page_shows_the_age_of_the_last_good_backup(trio: Cluster, browser: Browser) -> None:
+def test_status_page_shows_the_age_of_the_last_good_backup(trio: Cluster, browser: Browser) -> None:
     browser.open(url(trio, trio.primary(), "/"))
     browser.wait_for("$('backup').textContent.includes('no scheduled backups')")
     backup = json.dumps(BackupState(21600, None, time.time() - 3 * 86400).status_fields())
@@ -362,7 +356,9 @@ def test_page_shows_the_age_of_the_last_good_backup(trio: Cluster, browser: Brow
     assert shown == "Backups every 6 h. The last good one is 3 d old."
 
 
-def test_page_shows_a_problem_as_text_until_it_is_cured(trio: Cluster, browser: Browser) -> None:
+def test_status_page_shows_a_problem_as_escaped_text_until_it_is_fixed(
+    trio: Cluster, browser: Browser
+) -> None:
     browser.open(url(trio, trio.secondaries()[0], "/"))
     with trio.resp(trio.primary()) as client:
         client.ask("CLIENT", "SETNAME", "<img/src=x>")
@@ -382,7 +378,7 @@ def test_page_shows_a_problem_as_text_until_it_is_cured(trio: Cluster, browser: 
     )
 
 
-def test_history_has_the_requests_of_all_nodes(trio: Cluster) -> None:
+def test_request_rate_history_merges_the_samples_of_all_nodes(trio: Cluster) -> None:
     history = json.loads(fetch(url(trio, trio.secondaries()[0], "/history.json"))[1])
     first = [Sample(10, 1.0, 2.0, None, 4.0), Sample(20, 1.0, 0.0, 1.0, None)]
     restarted = [Sample(24, 5.0, 1.0, 0.5, None)]
@@ -391,7 +387,7 @@ def test_history_has_the_requests_of_all_nodes(trio: Cluster) -> None:
     assert merge_histories([restarted, first, []]) == [first[0], Sample(20, 6.0, 1.0, 1.0, None)]
 
 
-def test_keys_when_a_user_has_few_permissions_then_they_apply(trio: Cluster) -> None:
+def test_http_key_listing_honors_acl_permissions(trio: Cluster) -> None:
     primary = trio.primary()
     login = {"Authorization": f"Basic {base64.b64encode(b'lister:pw').decode()}"}
     keys, command = url(trio, primary, "/keys"), url(trio, primary, "/command")
@@ -435,7 +431,7 @@ def make_slow(trio: Cluster, key: str) -> None:
         client.ask("DEL", key)
 
 
-def test_page_says_why_it_is_slow_in_text_and_fits_every_width(
+def test_status_page_shows_top_keys_and_clients_escaped_at_every_screen_width(
     trio: Cluster, browser: Browser
 ) -> None:
     key = MARKUP + "x" * 90
@@ -462,7 +458,7 @@ def test_page_says_why_it_is_slow_in_text_and_fits_every_width(
     assert all(each.startswith(browser.run("location.origin")) for each in requested)
 
 
-def test_page_links_each_cause_to_its_section_of_the_manual(
+def test_status_page_links_each_cause_of_slowness_to_the_manual(
     trio: Cluster, browser: Browser
 ) -> None:
     report = trio.ask(trio.primary(), "TOP")
@@ -482,7 +478,7 @@ def test_page_links_each_cause_to_its_section_of_the_manual(
     assert fetch(url(trio, trio.primary(), "/troubleshooting?section=.*"))[0] == 404
 
 
-def test_top_over_http_when_a_user_has_few_permissions_then_they_apply(trio: Cluster) -> None:
+def test_top_over_http_honors_acl_permissions(trio: Cluster) -> None:
     primary = trio.primary()
     login = {"Authorization": f"Basic {base64.b64encode(b'viewer:pw').decode()}"}
     where = url(trio, primary, "/top.json")
@@ -508,7 +504,7 @@ def test_top_over_http_when_a_user_has_few_permissions_then_they_apply(trio: Clu
     ],
     ids=["addresses", "same end", "same beginning", "both"],
 )
-def test_picture_of_the_nodes_keeps_their_names_apart(
+def test_status_page_diagram_keeps_shortened_node_names_distinct(
     trio: Cluster, browser: Browser, names: list[str]
 ) -> None:
     browser.open(url(trio, trio.primary(), "/"))
@@ -525,7 +521,9 @@ def test_picture_of_the_nodes_keeps_their_names_apart(
     assert labels == names or max(map(len, labels)) <= 20
 
 
-def test_page_draws_what_each_problem_says(trio: Cluster, browser: Browser) -> None:
+def test_status_page_diagram_marks_the_nodes_and_links_that_a_problem_names(
+    trio: Cluster, browser: Browser
+) -> None:
     """As the secondary b sees a cluster whose primary is a."""
     browser.open(url(trio, trio.primary(), "/"))
     browser.wait_for("last")
@@ -549,7 +547,7 @@ def test_page_draws_what_each_problem_says(trio: Cluster, browser: Browser) -> N
         assert drawn(code, "b", "") == [color, [], []], code
 
 
-def test_page_of_a_node_with_an_unapplied_log_does_not_look_empty(
+def test_status_page_of_a_node_with_an_unapplied_log_does_not_look_empty(
     trio: Cluster, browser: Browser
 ) -> None:
     browser.open(url(trio, trio.primary(), "/"))
@@ -562,7 +560,9 @@ def test_page_of_a_node_with_an_unapplied_log_does_not_look_empty(
     assert "0 keys so far, and a log that is not applied yet" in about
 
 
-def test_page_and_terminal_write_times_and_sizes_alike(trio: Cluster, browser: Browser) -> None:
+def test_status_page_and_terminal_format_times_and_sizes_alike(
+    trio: Cluster, browser: Browser
+) -> None:
     browser.open(url(trio, trio.primary(), "/"))
     browser.wait_for("last")
     times_ms, sizes = [0, 0.254, 1.26, 94.2, 999.7, 4194.3, 65_000], [0, 312, 1536, 48 << 20]

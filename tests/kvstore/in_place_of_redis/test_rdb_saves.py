@@ -65,7 +65,7 @@ def dump_of(client: redis.Redis) -> Path:
     return Path(str(found["dir"]), str(found["dbfilename"]))
 
 
-def test_bgsave_when_a_script_waits_for_its_end_then_the_file_has_all(
+def test_lastsave_and_info_report_a_bgsave_as_done_once_the_file_is_complete(
     client: redis.Redis, writer: Writer
 ) -> None:
     """Some wait until LASTSAVE has changed, others for INFO."""
@@ -89,7 +89,7 @@ def test_bgsave_when_a_script_waits_for_its_end_then_the_file_has_all(
     assert dump_of(client).read_bytes() == b"2 keys"
 
 
-def test_changes_when_the_cluster_is_new_then_its_first_revision_is_none_of_them(
+def test_new_cluster_reports_zero_changes_since_last_save(
     client: redis.Redis, node: PromptNode
 ) -> None:
     """That one is a Unix time in microseconds."""
@@ -108,13 +108,15 @@ def test_changes_when_the_cluster_is_new_then_its_first_revision_is_none_of_them
     assert changes() == 1
 
 
-def test_write_before_the_first_look_at_the_changes_is_one_of_them(client: redis.Redis) -> None:
+def test_changes_since_last_save_count_a_write_made_before_the_first_info(
+    client: redis.Redis,
+) -> None:
     client.set("a", 1)
 
     assert client.info("persistence")["rdb_changes_since_last_save"] == 1
 
 
-def test_save_when_it_fails_then_the_old_file_and_its_time_stay(
+def test_failed_save_keeps_the_old_rdb_file_and_lastsave(
     client: redis.Redis, writer: Writer
 ) -> None:
     client.save()
@@ -129,7 +131,7 @@ def test_save_when_it_fails_then_the_old_file_and_its_time_stay(
     assert dump_of(client).read_bytes() == b"0 keys"
 
 
-def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
+def test_bgsave_without_a_majority_is_reported_as_failed_in_info(
     client: redis.Redis, node: PromptNode, monkeypatch: pytest.MonkeyPatch, writer: Writer
 ) -> None:
     """A script that looks at nothing else would copy the file from before."""
@@ -144,7 +146,7 @@ def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
     assert client.info("persistence")["rdb_last_bgsave_status"] == "err"
 
 
-def test_save_points_when_enough_has_changed_then_the_file_is_written(
+def test_save_point_writes_the_rdb_file_after_enough_changes(
     server: TCPServer, client: redis.Redis, writer: Writer
 ) -> None:
     saves = server.service.rdb_saver
@@ -166,7 +168,7 @@ def test_save_points_when_enough_has_changed_then_the_file_is_written(
 
 
 @pytest.mark.parametrize("text", ["900", "900 1 60", "0 1", "x 1", "-1 1"])
-def test_save_points_when_they_are_wrong_then_refused(text: str) -> None:
+def test_invalid_save_points_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="Invalid save parameters"):
         parse_save_points(text)
 

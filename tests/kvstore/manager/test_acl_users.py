@@ -64,7 +64,7 @@ def ask_as(cluster: Cluster, node_id: str, login: str, line: str) -> Reply:
         (FILE, {"KV_USER": "app", "KV_PASSWORD": "hunter3"}, None),
     ],
 )
-def test_manager_finds_its_login_or_says_that_it_would_be_locked_out(
+def test_manager_finds_its_login_in_the_acl_file_or_reports_a_lockout(
     path: Path,
     monkeypatch: pytest.MonkeyPatch,
     text: str,
@@ -86,7 +86,7 @@ def test_manager_finds_its_login_or_says_that_it_would_be_locked_out(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
+def test_acl_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path.write_text(FILE)
@@ -116,7 +116,7 @@ def test_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_node_whose_state_lacks_the_users_admits_nobody(path: Path) -> None:
+def test_node_that_has_not_yet_applied_its_acl_users_admits_nobody(path: Path) -> None:
     """Without a majority it can't apply its log, and it has saved nothing yet."""
     path.write_text(FILE)
     with Cluster(*STEADY_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
@@ -137,7 +137,7 @@ def test_node_whose_state_lacks_the_users_admits_nobody(path: Path) -> None:
 
 
 @pytest.mark.cluster
-def test_server_with_a_wrong_file_creates_no_cluster_until_it_is_corrected(path: Path) -> None:
+def test_server_with_an_invalid_acl_file_creates_no_cluster(path: Path) -> None:
     (port,) = find_free_ports(1)
     flags = "--primary", f"--port={port}", f"--join=127.0.0.1:{port}", f"--acl-file={path}"
     path.write_text(f"{FILE}user bob on hunter4\n")
@@ -157,7 +157,7 @@ def test_server_with_a_wrong_file_creates_no_cluster_until_it_is_corrected(path:
 
 
 @pytest.mark.cluster
-def test_import_sets_all_users_of_the_file_or_none(
+def test_acl_import_sets_all_users_of_the_file_or_none(
     path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Cluster(*SHORT_TIMERS, nodes=1) as cluster:

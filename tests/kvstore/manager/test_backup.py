@@ -48,7 +48,7 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
 
 
 @pytest.mark.cluster
-def test_backup_when_done_then_the_file_is_what_the_primary_sent(stream, cluster, tmp_path):
+def test_backup_file_holds_exactly_what_the_primary_sent(stream, cluster, tmp_path):
     """It replaces an older file, and leaves no other. Only its owner may read it."""
     path = tmp_path / "backup.kv"
     path.write_text("an older one")
@@ -74,7 +74,7 @@ def test_backup_when_done_then_the_file_is_what_the_primary_sent(stream, cluster
     ],
 )
 @pytest.mark.usefixtures("stream")
-def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
+def test_failed_backup_leaves_the_previous_file_untouched(
     make, tmp_path, monkeypatch, variable: str, value: str, message: str
 ):
     """A backup gets its name only when it is complete and checked."""
@@ -94,7 +94,7 @@ def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
 # ---- Verify --------------------------------------------------------------------------------------
 
 
-def test_verify_when_the_file_is_intact_then_says_what_it_holds(stream, capsys):
+def test_verify_prints_the_key_count_and_last_entry_of_an_intact_backup(stream, capsys):
     """This needs no cluster, and changes nothing."""
     assert main(["--action", "verify", str(stream)]) == 0
 
@@ -116,7 +116,7 @@ def test_verify_when_the_file_is_intact_then_says_what_it_holds(stream, capsys):
     ],
     ids=["cut", "changed", "something else", "an export"],
 )
-def test_verify_when_the_file_is_not_intact_then_fails(stream, tmp_path, capsys, damage, message):
+def test_verify_fails_on_a_damaged_backup(stream, tmp_path, capsys, damage, message):
     """Every byte counts."""
     path = tmp_path / "backup.kv"
     path.write_bytes(damage(stream.read_bytes()))
@@ -130,7 +130,7 @@ def test_verify_when_the_file_is_not_intact_then_fails(stream, tmp_path, capsys,
 
 
 @pytest.mark.cluster
-def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, make):
+def test_restore_into_an_empty_directory_bootstraps_a_cluster_from_the_backup(stream, make):
     """node1 bootstraps the cluster from the backup, and the others join it."""
     cluster = make(nodes=2)
 
@@ -152,7 +152,7 @@ def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, 
 
 
 @pytest.mark.cluster
-def test_restore_when_there_is_data_then_needs_force_and_sets_it_aside(stream, cluster):
+def test_restore_over_existing_data_needs_force_and_keeps_the_old_data(stream, cluster):
     """The old data is never deleted. Before it is moved, everything else is checked."""
     before = cluster.cluster_id()
     damaged = stream.with_name("damaged")
@@ -183,9 +183,7 @@ def test_restore_when_there_is_data_then_needs_force_and_sets_it_aside(stream, c
 
 
 @pytest.mark.cluster
-def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
-    stream, cluster, monkeypatch
-):
+def test_failed_restore_puts_the_old_clusters_data_back(stream, cluster, monkeypatch):
     """Otherwise the next start would bootstrap one without any data, on other ports."""
     before = cluster.cluster_id()
     cluster.end()
@@ -204,9 +202,7 @@ def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
 
 
 @pytest.mark.cluster
-def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data(
-    stream, cluster, monkeypatch
-):
+def test_start_after_a_killed_restore_brings_back_the_old_data(stream, cluster, monkeypatch):
     """Its node outlives it. ``test_killed_manager.py`` covers every crash point."""
     before = cluster.cluster_id()
     cluster.end()
@@ -229,7 +225,7 @@ def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_old_data_deleted", [False, True])
-def test_restore_when_killed_after_the_bootstrap_then_a_member_can_be_added(
+def test_member_can_be_added_after_a_restore_was_killed_past_its_bootstrap(
     stream, cluster, is_old_data_deleted
 ):
     """The restored cluster serves, and somebody may have deleted what was set aside."""
@@ -253,7 +249,7 @@ def test_restore_when_killed_after_the_bootstrap_then_a_member_can_be_added(
 
 
 @pytest.mark.cluster
-def test_restore_when_a_node_runs_without_the_manager_then_its_data_stays(stream, cluster):
+def test_restore_refuses_to_move_the_data_of_a_running_unmanaged_node(stream, cluster):
     """As under systemd: its process knows nothing of the move."""
     cluster.end()
     with (cluster.node("node2").directory / "lock").open("w") as lock:
@@ -267,7 +263,7 @@ def test_restore_when_a_node_runs_without_the_manager_then_its_data_stays(stream
 
 
 @pytest.mark.cluster
-def test_restore_when_the_new_cluster_is_in_memory_then_data_on_disk_counts_too(stream, cluster):
+def test_in_memory_restore_needs_force_if_there_is_data_on_disk(stream, cluster):
     """It would hide the old data, and later stand in its way."""
     cluster.end()
     in_memory = Cluster(cluster.data_dir, nodes=None, server_args=["--in-memory"])
@@ -277,7 +273,7 @@ def test_restore_when_the_new_cluster_is_in_memory_then_data_on_disk_counts_too(
 
 
 @pytest.mark.cluster
-def test_restore_when_all_directories_are_lost_then_needs_no_force(stream, cluster):
+def test_restore_needs_no_force_if_all_data_directories_are_lost(stream, cluster):
     """There is no data that could get lost."""
     cluster.end()
     for node in cluster.nodes:
@@ -291,7 +287,7 @@ def test_restore_when_all_directories_are_lost_then_needs_no_force(stream, clust
 
 
 @pytest.mark.cluster
-def test_restore_when_the_cluster_had_a_layout_then_keeps_it(stream, cluster, make):
+def test_restore_keeps_the_node_names_ports_and_learners_of_the_old_cluster(stream, cluster, make):
     """Names, ports and learners are as before, whatever --nodes says. Only the state is another one."""
     cluster.add("copy", True, cluster.output_lines.append)
     cluster.end()

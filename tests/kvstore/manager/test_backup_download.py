@@ -30,7 +30,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
         yield theirs
 
 
-def test_node_that_copies_for_hours_and_misses_an_answer_is_waited_for(
+def test_backup_download_waits_for_hours_while_the_node_makes_progress(
     node: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with open_db(tmp_path) as db:
@@ -56,7 +56,7 @@ def test_node_that_copies_for_hours_and_misses_an_answer_is_waited_for(
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_large_backup_is_verified_by_a_child_and_its_damage_is_named(
+def test_large_backup_is_verified_in_a_child_process_that_detects_damage(
     node: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
 ) -> None:
     with open_db(tmp_path) as db:
@@ -80,7 +80,7 @@ def test_large_backup_is_verified_by_a_child_and_its_damage_is_named(
     [(TimeoutError("timed out"), 2, "timed out"), (None, 32, "its disk")],
     ids=["the node hangs", "its disk hangs"],
 )
-def test_node_that_never_sends_is_given_up(
+def test_backup_download_gives_up_on_a_node_that_never_sends(
     node: socket.socket,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -47,7 +47,7 @@ def files(directory: Path, name: str = "10.0.0.1") -> TlsFiles:
     return TlsFiles(folder / f"{stem}.pem", folder / f"{stem}-key.pem", folder / "ca.pem")
 
 
-def test_certificates_when_made_then_nodes_and_clients_trust_each_other(tmp_path: Path) -> None:
+def test_generated_node_and_client_certificates_trust_each_other(tmp_path: Path) -> None:
     output: list[str] = []
     certificates.write_certificates(tmp_path, ["10.0.0.1", "db2.example"], output.append)
     assert len(output) == 5
@@ -74,7 +74,7 @@ def assert_mutual_trust(listener: TlsFiles, caller: TlsFiles) -> None:
 
 
 @pytest.mark.slow
-def test_authority_when_it_nears_expiry_then_it_is_renewed_while_the_nodes_serve(
+def test_expiring_ca_is_renewed_so_that_old_and_new_certificates_trust_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some nodes have the new files, and others not yet: all trust each other."""
@@ -99,7 +99,7 @@ def test_authority_when_it_nears_expiry_then_it_is_renewed_while_the_nodes_serve
     assert signed.not_valid_after_utc < datetime.now(UTC) + timedelta(days=3)
 
 
-def test_authority_when_another_has_signed_it_then_each_expiry_is_reported_in_time(
+def test_expiry_of_each_intermediate_ca_is_reported_in_time(
     tmp_path: Path,
 ) -> None:
     """A company's authority signs others, which sign nodes and clients. One expires first."""
@@ -129,7 +129,7 @@ def test_authority_when_another_has_signed_it_then_each_expiry_is_reported_in_ti
     assert alarms(250) == ["department"], "the node can't work"
 
 
-def test_authority_when_the_clock_was_a_year_ahead_then_it_is_renewed(
+def test_ca_created_with_a_clock_a_year_ahead_is_renewed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What it signs now is good only from then on."""
@@ -146,7 +146,7 @@ def test_authority_when_the_clock_was_a_year_ahead_then_it_is_renewed(
     assert not Certificates(files(tmp_path)).alarm(time.time())
 
 
-def test_certificate_when_it_is_for_servers_only_then_a_node_says_what_it_needs(
+def test_node_warns_about_a_certificate_that_is_for_servers_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Public authorities sign no other kind."""
@@ -156,7 +156,7 @@ def test_certificate_when_it_is_for_servers_only_then_a_node_says_what_it_needs(
     assert "for servers only" in Certificates(files(tmp_path)).alarm(time.time())
 
 
-def test_certificates_when_renewed_then_the_authority_stays(tmp_path: Path) -> None:
+def test_renewing_node_certificates_keeps_the_ca(tmp_path: Path) -> None:
     """If no host is named, those that are there are renewed: the copied folders hold old ones."""
     hosts = "10.0.0.1", "db2.example"
     certificates.write_certificates(tmp_path, hosts, lambda _: None)
@@ -171,7 +171,7 @@ def test_certificates_when_renewed_then_the_authority_stays(tmp_path: Path) -> N
     assert not (tmp_path / "localhost").exists()
 
 
-def test_certificates_when_the_key_of_the_authority_does_not_fit_then_says_why(
+def test_certs_command_says_why_the_ca_key_is_unusable(
     tmp_path: Path,
 ) -> None:
     certificates.write_certificates(tmp_path, [], lambda _: None)
@@ -190,7 +190,7 @@ def test_certificates_when_the_key_of_the_authority_does_not_fit_then_says_why(
             certificates.write_certificates(tmp_path, [], lambda _: None)
 
 
-def test_certs_when_the_package_does_not_fit_then_names_the_reason(
+def test_certs_command_reports_an_incompatible_cryptography_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """It is installed, so that installing it would change nothing."""
@@ -206,7 +206,7 @@ def test_certs_when_the_package_does_not_fit_then_names_the_reason(
 
 
 @pytest.mark.parametrize("hosts", ["10.0.0.1,", "10.0.0.1:6379", "a b", "../a", "münchen.de"])
-def test_certs_when_a_host_can_not_be_one_then_makes_no_certificate(
+def test_certs_command_refuses_invalid_host_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], hosts: str
 ) -> None:
     """No client would take it for that host."""
@@ -216,12 +216,12 @@ def test_certs_when_a_host_can_not_be_one_then_makes_no_certificate(
     assert not (tmp_path / "certs").exists()
 
 
-def test_certs_when_hosts_have_blanks_between_them_then_leaves_those_out(tmp_path: Path) -> None:
+def test_certs_command_ignores_spaces_in_the_host_list(tmp_path: Path) -> None:
     assert main(["--action", "certs", "--to", str(tmp_path), "--hosts", "10.0.0.1, ::1,a-b.c"]) == 0
     assert all((tmp_path / host / "node.pem").exists() for host in ("10.0.0.1", "::1", "a-b.c"))
 
 
-def test_status_when_the_node_waits_for_its_cluster_then_says_why_it_speaks_no_tls(
+def test_status_explains_that_a_node_without_tls_still_waits_for_its_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first of three machines, asked as the page says."""
@@ -240,7 +240,7 @@ def test_status_when_the_node_waits_for_its_cluster_then_says_why_it_speaks_no_t
                 asked.result()
 
 
-def test_status_when_the_certificate_is_for_another_address_then_says_how_to_make_one(
+def test_status_says_how_to_fix_a_certificate_issued_for_another_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As of a machine that has moved."""
@@ -258,7 +258,9 @@ def test_status_when_the_certificate_is_for_another_address_then_says_how_to_mak
                 asked.result()
 
 
-def test_certs_when_a_file_is_missing_then_replaces_neither_key_nor_secret(tmp_path: Path) -> None:
+def test_certs_command_keeps_the_ca_key_and_cluster_secret_if_a_file_is_missing(
+    tmp_path: Path,
+) -> None:
     certificates.write_certificates(tmp_path, [], lambda _: None)
     kept = tmp_path / "ca-key.pem", tmp_path / "localhost/cluster-secret"
     before = [path.read_bytes() for path in kept]

@@ -73,7 +73,7 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_cluster, "POLL_S", 0)
 
 
-def test_wait_outlasts_every_step_of_a_replacement_and_names_its_time_left() -> None:
+def test_wait_for_a_new_node_shows_the_time_left_in_each_catch_up_step() -> None:
     shown: list[str] = []
 
     assert Replay(replacement()).await_ready(progress=shown.append).healthy
@@ -85,7 +85,7 @@ def test_wait_outlasts_every_step_of_a_replacement_and_names_its_time_left() -> 
     }
 
 
-def test_timeout_of_the_user_ends_the_wait_despite_progress() -> None:
+def test_explicit_timeout_ends_the_wait_for_a_node_despite_progress() -> None:
     operator = Replay(replacement(), timeout_s=95)
 
     with pytest.raises(ManagerError, match=r"in time: node2 waits .*: 18%, about 7 min left\. "):
@@ -104,7 +104,9 @@ def test_timeout_of_the_user_ends_the_wait_despite_progress() -> None:
         pytest.param([cluster(received=0.5), cluster(lag=9)], STALLED_S, id="its copy is refused"),
     ],
 )
-def test_node_that_gets_no_further_is_reported(statuses: list[ClusterStatus], waited_s: float):
+def test_wait_for_a_node_fails_when_its_progress_stalls(
+    statuses: list[ClusterStatus], waited_s: float
+):
     operator = Replay(itertools.cycle(statuses))
 
     with pytest.raises(ManagerError, match="not ready in time: node2 "):
@@ -113,13 +115,15 @@ def test_node_that_gets_no_further_is_reported(statuses: list[ClusterStatus], wa
     assert waited_s < operator.now_s <= waited_s + 3 * ROUND_S
 
 
-def test_end_of_a_long_step_without_a_share_is_no_stall() -> None:
+def test_long_catch_up_step_without_a_percentage_is_not_taken_for_a_stall() -> None:
     statuses = [*[cluster(received=0.0)] * 25, *[cluster()] * 3, cluster(is_ready=True)]
 
     assert Replay(statuses).await_ready().healthy
 
 
-def test_hook_stops_waiting_before_its_job_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubernetes_hook_stops_waiting_before_its_job_is_killed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     pods = PodCluster((), Path("unused"), limit_s=-1)
     monkeypatch.setattr(pods, "status", replacement().__next__)
 
@@ -127,7 +131,7 @@ def test_hook_stops_waiting_before_its_job_is_killed(monkeypatch: pytest.MonkeyP
         pods.await_ready()
 
 
-def test_time_left_ignores_the_wait_before_a_step_and_starts_over_with_it() -> None:
+def test_time_left_estimate_ignores_the_initial_wait_and_resets_with_the_step() -> None:
     clock = SteppedClock()
     time_left, texts = TimeLeft(clock.now_s), []
     for share in (0.0, 0.0, 0.1, 0.2, 0.2, 0.1, 0.4):
@@ -138,7 +142,7 @@ def test_time_left_ignores_the_wait_before_a_step_and_starts_over_with_it() -> N
 
 
 @pytest.mark.parametrize("share", ["half", -1, 2, float("nan"), None])
-def test_share_that_makes_no_sense_is_unknown(share: object) -> None:
+def test_invalid_progress_fraction_is_parsed_as_unknown(share: object) -> None:
     assert parse_progress({"step": "loading", "share": share}) == StepProgress("loading")
 
 
@@ -151,7 +155,7 @@ def test_share_that_makes_no_sense_is_unknown(share: object) -> None:
     ],
     ids=["it saves", "it hangs", "it spins"],
 )
-def test_stop_waits_for_a_node_that_works(
+def test_stop_waits_longer_for_a_busy_node_than_for_a_hung_one(
     monkeypatch: pytest.MonkeyPatch, cpu_share: float, exits_after_s: float, last_line: str
 ) -> None:
     clock, process, lines = SteppedClock(), Mock(), []

@@ -70,7 +70,7 @@ def third(single: Cluster) -> redis.Redis:
     return redis.Redis(port=single.address("node1")[1], db=3)
 
 
-def test_export_when_loaded_again_then_everything_is_as_it_was(
+def test_export_and_reload_preserve_all_keys_values_and_expiries(
     single: Cluster,
     here: redis.Redis,
     third: redis.Redis,
@@ -109,7 +109,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Re
         yield redis.Redis(port=port, password=PASSWORD)
 
 
-def test_export_when_a_stream_is_large_then_it_is_loaded_in_chunks(
+def test_large_exported_stream_is_reloaded_intact_in_chunks(
     single: Cluster, here: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for _ in range(3000):
@@ -156,7 +156,7 @@ def run_import(single: Cluster, source: redis.Redis, *, force: bool = False) -> 
     return "\n".join(output)
 
 
-def test_import_when_a_redis_runs_then_its_keys_come_and_the_others_are_named(
+def test_import_from_a_live_redis_copies_its_keys_and_lists_those_it_skips(
     single: Cluster,
     source: redis.Redis,
     here: redis.Redis,
@@ -191,7 +191,7 @@ def in_database_40(source: redis.Redis) -> redis.Redis:
     return redis.Redis(port=port, password=PASSWORD, db=40)
 
 
-def test_import_when_there_are_too_few_databases_then_says_which_flag_to_give_before_it_begins(
+def test_import_with_too_few_databases_names_the_flag_before_copying_anything(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     source.set("k", "v")
@@ -205,7 +205,9 @@ def test_import_when_there_are_too_few_databases_then_says_which_flag_to_give_be
     assert 'there are 16 databases here: "elsewhere"' in output
 
 
-def test_import_when_there_are_as_many_databases_then_all_keys_come(source: redis.Redis) -> None:
+def test_import_copies_keys_of_high_databases_if_the_cluster_has_enough(
+    source: redis.Redis,
+) -> None:
     in_database_40(source).set("elsewhere", "x")
     with Cluster(*SHORT_TIMERS, "--databases=41", nodes=1) as cluster:
         assert run_import(cluster, source).startswith("1 key came")
@@ -213,7 +215,7 @@ def test_import_when_there_are_as_many_databases_then_all_keys_come(source: redi
         assert redis.Redis(port=cluster.address("node1")[1], db=40).get("elsewhere") == b"x"
 
 
-def test_import_when_given_a_dump_of_redis_then_all_of_it_comes(
+def test_import_of_an_rdb_file_copies_all_keys_and_functions(
     single: Cluster, source: redis.Redis, here: redis.Redis, third: redis.Redis, tmp_path: Path
 ) -> None:
     dumps = fill(source)
@@ -249,7 +251,7 @@ def contents_of(client: redis.Redis, keys: list[str]) -> list[RdbValue]:
 CHANGES = ("nothing", "set", "delete", "expire")
 
 
-def test_import_when_run_again_then_it_brings_what_changed_there_and_leaves_what_changed_here(
+def test_repeated_import_copies_redis_changes_but_keeps_local_changes(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     changes = list(itertools.product(("", "ttl ", "hash "), CHANGES, CHANGES))
@@ -293,7 +295,7 @@ def put(client: redis.Redis, key: str, value: str, *, lasts: bool = True) -> Non
         client.expire(key, 9000)
 
 
-def test_import_when_a_key_has_changed_its_type_then_it_does_so_here_too(
+def test_repeated_import_copies_a_key_whose_type_changed_in_redis(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     source.mset({"a": "text", "b": "text", "c": "text"})
@@ -309,13 +311,13 @@ def test_import_when_a_key_has_changed_its_type_then_it_does_so_here_too(
     assert here.lrange("a", 0, -1) == [b"x"]
 
 
-def test_import_when_given_a_node_of_the_cluster_itself_then_says_so(single: Cluster) -> None:
+def test_import_refuses_a_node_of_the_same_cluster_as_its_source(single: Cluster) -> None:
     port = single.address("node1")[1]
     with pytest.raises(ManagerError, match="but a node of this cluster"):
         single.manager.import_from_redis(f"redis://127.0.0.1:{port}", lambda _: None)
 
 
-def test_import_when_the_port_closes_then_names_the_url_for_tls() -> None:
+def test_import_suggests_rediss_when_the_source_closes_the_connection() -> None:
     """As a Redis does that speaks TLS."""
     with socket.create_server(("127.0.0.1", 0)) as port:
         threading.Thread(target=lambda: port.accept()[0].close(), daemon=True).start()
@@ -325,13 +327,13 @@ def test_import_when_the_port_closes_then_names_the_url_for_tls() -> None:
             )
 
 
-def test_import_when_another_one_is_at_work_then_says_so(tmp_path: Path) -> None:
+def test_second_concurrent_import_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "x.imported"
     with closing(ImportRecord(path, "")), pytest.raises(OSError, match="another import is at work"):
         ImportRecord(path, "")
 
 
-def test_import_when_a_key_has_expired_here_and_lives_on_in_redis_then_it_comes_again(
+def test_repeated_import_restores_a_key_that_expired_locally_but_not_in_redis(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     """Like an active user's session: each request extends its expiry."""
@@ -348,7 +350,7 @@ def test_import_when_a_key_has_expired_here_and_lives_on_in_redis_then_it_comes_
 
 
 @pytest.mark.parametrize("is_written", [False, True], ids=["before a write", "after it"])
-def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
+def test_interrupted_import_is_completed_by_the_next_run(
     single: Cluster,
     source: redis.Redis,
     here: redis.Redis,
@@ -379,7 +381,7 @@ def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
     assert here.dbsize() == 2001
 
 
-def test_import_when_it_was_interrupted_within_a_collection_then_the_next_one_goes_on(
+def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large collection arrives in chunks."""
@@ -401,7 +403,7 @@ def test_import_when_it_was_interrupted_within_a_collection_then_the_next_one_go
     assert here.xrange("stream") == source.xrange("stream")
 
 
-def test_import_when_its_record_is_elsewhere_then_it_begins_only_by_force(
+def test_repeated_import_without_its_progress_file_needs_force(
     single: Cluster, source: redis.Redis, here: redis.Redis, tmp_path: Path
 ) -> None:
     """Else keys that were deleted here would come back. If all were, as after a trial, they may."""
@@ -421,7 +423,7 @@ def test_import_when_its_record_is_elsewhere_then_it_begins_only_by_force(
     assert run_import(single, source).startswith("3 keys came")
 
 
-def test_import_when_a_value_takes_long_to_come_then_that_is_no_time_out(
+def test_import_does_not_time_out_on_a_value_that_arrives_slowly(
     source: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An hour seems to pass between any two pieces of it."""
@@ -437,7 +439,7 @@ def test_import_when_a_value_takes_long_to_come_then_that_is_no_time_out(
     assert isinstance(found, redis_connection.SourceKey) and len(found.content) == 8 << 20
 
 
-def test_import_when_redis_was_emptied_then_nothing_is_deleted_here(
+def test_repeated_import_deletes_nothing_after_the_source_redis_was_flushed(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     """Also if somebody has written to it since."""
@@ -449,9 +451,7 @@ def test_import_when_redis_was_emptied_then_nothing_is_deleted_here(
     assert here.dbsize() == 551
 
 
-def test_import_when_given_lines_then_loads_them(
-    single: Cluster, here: redis.Redis, tmp_path: Path
-) -> None:
+def test_import_loads_a_json_lines_file(single: Cluster, here: redis.Redis, tmp_path: Path) -> None:
     path = tmp_path / "x.jsonl"
     path.write_text('{"key": "from lines", "text": "x"}\n')
     single.manager.import_from_redis(str(path), lambda _: None)
@@ -464,7 +464,9 @@ def test_import_when_given_lines_then_loads_them(
         single.manager.import_from_redis(str(path), lambda _: None)
 
 
-def test_export_replaces_an_export_but_no_backup(single: Cluster, tmp_path: Path) -> None:
+def test_export_overwrites_an_earlier_export_but_not_a_backup(
+    single: Cluster, tmp_path: Path
+) -> None:
     backup, dump = tmp_path / "monday.state", tmp_path / "dump.rdb"
     single.manager.backup(backup, report=lambda _: None)
     dump.write_bytes(b"REDIS0010\xff" + bytes(8))

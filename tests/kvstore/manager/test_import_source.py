@@ -93,7 +93,7 @@ def scanned_keys(source: ImportSource) -> list[bytes]:
     return [key for walk in source.scans() for page in walk.pages for key in page]
 
 
-def test_source_is_a_cluster_then_the_keys_of_all_shards_are_scanned(
+def test_import_from_a_redis_cluster_scans_all_shards(
     servers: list[FakeRedis],
 ) -> None:
     output: list[str] = []
@@ -104,7 +104,7 @@ def test_source_is_a_cluster_then_the_keys_of_all_shards_are_scanned(
     assert source.databases() == {0: 3}
 
 
-def test_source_when_a_key_has_moved_to_a_shard_that_was_read_then_it_is_still_found(
+def test_import_finds_a_key_that_moved_to_an_already_scanned_shard(
     servers: list[FakeRedis],
 ) -> None:
     """SCAN of the second shard does not show it any more, and that of the first did not yet."""
@@ -120,7 +120,7 @@ def test_source_when_a_key_has_moved_to_a_shard_that_was_read_then_it_is_still_f
     assert b"c" in scanned_keys(ImportSource("", lambda _: None))
 
 
-def test_source_when_a_shard_gets_another_master_then_all_keys_are_scanned_again(
+def test_import_scans_again_after_a_failover_in_a_source_shard(
     servers: list[FakeRedis],
 ) -> None:
     def die() -> Iterator[None]:
@@ -133,13 +133,13 @@ def test_source_when_a_shard_gets_another_master_then_all_keys_are_scanned_again
     assert scanned_keys(ImportSource("", lambda _: None))[-2:] == [b"c", b"d"]
 
 
-def test_source_when_a_shard_is_missing_then_it_is_refused(servers: list[FakeRedis]) -> None:
+def test_import_refuses_a_redis_cluster_with_unassigned_slots(servers: list[FakeRedis]) -> None:
     del servers[1]
     with pytest.raises(ManagerError, match=f"not a complete cluster: slot {HALF} is not assigned"):
         ImportSource("", lambda _: None)
 
 
-def test_source_when_it_has_lost_its_master_then_it_is_refused(servers: list[FakeRedis]) -> None:
+def test_import_refuses_a_redis_replica_whose_master_link_is_down(servers: list[FakeRedis]) -> None:
     servers[0].is_cluster = False
     servers[0].replication = REPLICA
     output: list[str] = []
@@ -150,7 +150,7 @@ def test_source_when_it_has_lost_its_master_then_it_is_refused(servers: list[Fak
         ImportSource("", output.append)
 
 
-def test_source_when_its_scan_hides_most_keys_then_it_is_taken_for_a_proxy(
+def test_import_refuses_a_source_whose_scan_hides_most_keys(
     servers: list[FakeRedis],
 ) -> None:
     servers[0].is_cluster = False
@@ -163,7 +163,9 @@ def test_source_when_its_scan_hides_most_keys_then_it_is_taken_for_a_proxy(
     )
 
 
-def test_server_is_a_sentinel_then_its_masters_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_import_from_a_sentinel_fails_with_the_address_of_its_master(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def answer(server: object, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
         if requests[0][0] == b"INFO":
             return iter([b"redis_mode:sentinel\r\n"])
@@ -176,7 +178,7 @@ def test_server_is_a_sentinel_then_its_masters_are_named(monkeypatch: pytest.Mon
         redis_connection.connect_redis("redis://127.0.0.1:26379", "")
 
 
-def test_record_when_a_shard_has_another_process_then_it_does_not_know_it(tmp_path: Any) -> None:
+def test_import_treats_a_shard_with_a_new_run_id_as_a_different_source(tmp_path: Any) -> None:
     """One that has left the cluster has handed its keys on before."""
     record = ImportRecord(tmp_path / "x.imported", "1 2 3")
     assert record.is_same_source("1 3")
@@ -184,7 +186,7 @@ def test_record_when_a_shard_has_another_process_then_it_does_not_know_it(tmp_pa
     record.close()
 
 
-def test_left_out_when_a_key_is_scanned_again_then_it_counts_once(tmp_path: Any) -> None:
+def test_import_counts_a_skipped_key_once_even_if_scanned_twice(tmp_path: Any) -> None:
     left = SkippedKeys(tmp_path / "x")
     for _ in range(2):
         left.add(0, b"a", "too large")
@@ -192,7 +194,7 @@ def test_left_out_when_a_key_is_scanned_again_then_it_counts_once(tmp_path: Any)
     assert str(left).startswith("1 key could not be copied")
 
 
-def test_hash_when_its_expiring_fields_are_gone_then_it_is_like_any_other() -> None:
+def test_hash_digest_ignores_that_a_field_once_had_an_expiry() -> None:
     """Redis 8 has made these dumps: the second one had a field with an expiry once."""
     plain, once = (
         bytes.fromhex(text)

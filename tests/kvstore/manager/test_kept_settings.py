@@ -70,7 +70,7 @@ def run_older_version(home: Path, *, logged_version: str, by_hand: bool) -> None
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_record_of_this_version_counts_in_a_copy_and_after_a_failed_start(tmp_path, is_copied):
+def test_recorded_node_flags_survive_a_directory_copy_and_a_failed_start(tmp_path, is_copied):
     directory = leave_node(home := tmp_path / "data", "--fsync=no")
     (directory / IDENTITY_NAME).rename(aside := tmp_path / "identity")
     ReplicationLog(directory, fsync=False).close()
@@ -83,7 +83,7 @@ def test_record_of_this_version_counts_in_a_copy_and_after_a_failed_start(tmp_pa
 
 @pytest.mark.parametrize("is_managed", [False, True])
 @pytest.mark.parametrize("node_id", ["node1", "node2"])
-def test_start_by_hand_with_an_older_version_makes_the_manager_refuse(
+def test_manager_refuses_to_guess_flags_after_a_manual_start_of_an_older_version(
     tmp_path, is_managed, node_id
 ):
     """node2 has no data, and would take over the flags of node1."""
@@ -95,7 +95,7 @@ def test_start_by_hand_with_an_older_version_makes_the_manager_refuse(
     assert "--fsync=no" in command_of(tmp_path, ["--fsync=no"], node_id)
 
 
-def test_start_by_hand_with_an_older_version_shows_in_a_copy_too(tmp_path):
+def test_manual_start_of_an_older_version_is_detected_in_a_copied_directory(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
     # This makes the log the newest file, as a copy may.
@@ -112,7 +112,7 @@ def test_node_that_has_lost_its_directory_gets_the_flags_of_the_others(tmp_path)
     assert "--fsync=no" in command_of(tmp_path, node_id="node2")
 
 
-def test_flags_in_doubt_are_neither_repeated_nor_dropped_beside_other_flags(tmp_path):
+def test_manager_requires_possibly_stale_flags_to_be_confirmed_or_cleared(tmp_path):
     leave_node(tmp_path, "--fsync=no")
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
 
@@ -123,7 +123,7 @@ def test_flags_in_doubt_are_neither_repeated_nor_dropped_beside_other_flags(tmp_
 
 @pytest.mark.parametrize(("version", "own"), [("0.11.0", []), ("0.12.0", ["--fsync=no"])])
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_node_that_an_older_manager_has_stopped_starts(tmp_path, version, own, is_copied):
+def test_manager_starts_a_node_that_an_older_manager_stopped(tmp_path, version, own, is_copied):
     leave_node(home := tmp_path / "data", *own, is_managed=True)
     run_older_version(home, logged_version=version, by_hand=False)
     if is_copied:
@@ -133,7 +133,7 @@ def test_node_that_an_older_manager_has_stopped_starts(tmp_path, version, own, i
     assert {*own} <= {*command_of(home)}
 
 
-def test_variable_from_before_a_rollback_does_not_come_back(tmp_path):
+def test_manager_does_not_reuse_settings_recorded_before_a_version_rollback(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
     run_older_version(tmp_path, logged_version="0.11.0", by_hand=False)
 
@@ -141,7 +141,7 @@ def test_variable_from_before_a_rollback_does_not_come_back(tmp_path):
         command_of(tmp_path)
 
 
-def test_start_under_another_name_removes_the_record(tmp_path):
+def test_start_from_a_renamed_data_directory_discards_the_recorded_flags(tmp_path):
     directory = leave_node(tmp_path).rename(tmp_path / "elsewhere")
     write_last_flags(parse_settings([f"--data-dir={directory}", "--fsync=no"], {}))
     directory.rename(tmp_path / "node1")
@@ -150,7 +150,7 @@ def test_start_under_another_name_removes_the_record(tmp_path):
         command_of(tmp_path)
 
 
-def test_monitor_leaves_a_node_with_unknown_settings_down(tmp_path):
+def test_monitor_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
     (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))  # of an earlier crash
@@ -163,7 +163,9 @@ def test_monitor_leaves_a_node_with_unknown_settings_down(tmp_path):
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("way", ["flag", "variable", "file"])
-def test_password_from_a_rollback_survives_the_upgrade(tmp_path: Path, way: str) -> None:
+def test_password_set_during_a_version_rollback_survives_the_next_upgrade(
+    tmp_path: Path, way: str
+) -> None:
     [port] = find_free_ports(1)
     (tmp_path / "password").write_text("a-long-password")
     (tmp_path / "node.toml").write_text(f'password-file = "{tmp_path}/password"')
@@ -204,7 +206,9 @@ def test_password_from_a_rollback_survives_the_upgrade(tmp_path: Path, way: str)
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("flags", [[], ["--in-memory"]])
-def test_variable_of_an_older_manager_is_read_from_the_process(tmp_path: Path, flags) -> None:
+def test_restart_keeps_environment_settings_of_nodes_started_by_an_older_manager(
+    tmp_path: Path, flags
+) -> None:
     port = find_free_ports(3)[0]
     here = [f"--base-port={port}", f"--data-dir={tmp_path}"]
 
@@ -228,7 +232,7 @@ def test_variable_of_an_older_manager_is_read_from_the_process(tmp_path: Path, f
 
 
 @pytest.mark.cluster
-def test_every_kind_of_start_prints_what_it_carries_over(make, monkeypatch):
+def test_every_kind_of_node_start_prints_the_settings_kept_from_the_last_one(make, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("KV_FSYNC", "no")
         make(server_args=["--backup-every=1h", "--backup-command=cp hunter2"]).begin()
@@ -256,7 +260,9 @@ def test_every_kind_of_start_prints_what_it_carries_over(make, monkeypatch):
 @pytest.mark.cluster
 @pytest.mark.parametrize("first", ["flag", "variable"])
 @pytest.mark.parametrize("second", ["flag", "variable", "file"])
-def test_value_that_is_given_now_wins_and_stays(make, monkeypatch, tmp_path, first, second):
+def test_newly_given_setting_replaces_the_recorded_one_for_later_starts(
+    make, monkeypatch, tmp_path, first, second
+):
     def start(way: str, value: str) -> tuple[list[str], int]:
         """Start a node; return the reports and its limit."""
         (file := tmp_path / f"{value}.toml").write_text(f'max-memory = "{value}"')
@@ -276,7 +282,7 @@ def test_value_that_is_given_now_wins_and_stays(make, monkeypatch, tmp_path, fir
     assert limit_bytes == start("nothing", "")[1] == 2 << 30
 
 
-def test_new_http_port_in_a_variable_gives_each_node_its_own(tmp_path, monkeypatch):
+def test_new_kv_http_port_variable_gives_each_node_its_own_port(tmp_path, monkeypatch):
     leave_node(tmp_path, "--http-port=8000")
     monkeypatch.setenv("KV_HTTP_PORT", "9000")
 
@@ -289,7 +295,9 @@ def test_new_http_port_in_a_variable_gives_each_node_its_own(tmp_path, monkeypat
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("way", ["nothing", "flag", "file"])
-def test_start_says_that_a_login_variable_sets_no_password(monkeypatch, tmp_path, way):
+def test_start_warns_that_the_kv_password_file_variable_sets_no_server_password(
+    monkeypatch, tmp_path, way
+):
     (password := tmp_path / "password").write_text("a-long-password")
     (file := tmp_path / "node.toml").write_text(f'password-file = "{password}"')
     given = {"flag": [f"--password-file={password}"], "file": [f"--config={file}"]}.get(way)

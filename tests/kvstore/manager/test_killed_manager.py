@@ -198,7 +198,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path / "data", tmp_path / "backup")
 
 
-def test_restore_when_killed_at_any_step_then_the_next_start_has_all_old_data_or_all_new(
+def test_restore_killed_at_any_step_leaves_all_old_or_all_new_data(
     host: Host,
 ) -> None:
     """Also if that start is killed too. And if the restore is repeated, the old data is kept."""
@@ -232,7 +232,7 @@ def test_restore_when_killed_at_any_step_then_the_next_start_has_all_old_data_or
     assert all(outcome in (OLD, NEW) for outcome in outcomes)
 
 
-def test_restore_when_killed_after_a_node_had_lost_its_data_then_old_and_new_are_not_mixed(
+def test_killed_restore_does_not_mix_old_and_new_data_if_a_node_had_none(
     host: Host,
 ) -> None:
     """The first node, whose data would be taken for that of the old cluster, or the other way round."""
@@ -244,7 +244,7 @@ def test_restore_when_killed_after_a_node_had_lost_its_data_then_old_and_new_are
         assert killed.start()
 
 
-def test_restore_when_killed_where_no_data_was_then_no_start_bootstraps_an_empty_cluster(
+def test_killed_restore_into_an_empty_directory_never_starts_an_empty_cluster(
     host: Host,
 ) -> None:
     """It would look as if the backup had been empty. The restore can be repeated."""
@@ -268,7 +268,7 @@ def test_restore_when_killed_where_no_data_was_then_no_start_bootstraps_an_empty
     assert refusals
 
 
-def test_remove_when_killed_at_any_step_then_a_node_without_data_is_not_recorded(
+def test_remove_killed_at_any_step_leaves_no_registered_node_without_data(
     host: Host,
 ) -> None:
     """The next start would bring it back."""

@@ -41,9 +41,7 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
 
 
 @pytest.mark.cluster
-def test_start_when_nothing_runs_then_prints_exactly_the_lines_of_the_design(
-    cluster: Cluster, monkeypatch
-):
+def test_first_cluster_start_prints_exactly_the_specified_lines(cluster: Cluster, monkeypatch):
     """Scripts compare this output. The nodes outlive the program."""
     monkeypatch.setenv("KV_TLS_CA", "ca.pem")
     monkeypatch.setenv("KV_MAX_MEMORY", "1gb")
@@ -68,7 +66,7 @@ def test_start_when_nothing_runs_then_prints_exactly_the_lines_of_the_design(
     assert node.environ().keys() & {"KV_TLS_CA", "KV_MAX_MEMORY"} == {"KV_MAX_MEMORY"}
 
 
-def test_start_when_another_python_is_given_then_the_nodes_run_with_it(make, tmp_path: Path):
+def test_cluster_start_runs_nodes_with_the_given_python(make, tmp_path: Path):
     """It may have packages that the manager's own Python lacks."""
     cluster = make(nodes=1, python=str(tmp_path / "missing"))
 
@@ -77,7 +75,7 @@ def test_start_when_another_python_is_given_then_the_nodes_run_with_it(make, tmp
 
 
 @pytest.mark.cluster
-def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
+def test_cluster_start_restarts_only_the_dead_node(cluster: Cluster):
     """The nodes that run are left alone."""
     cluster.begin()
     cluster.failover("node2", cluster.output_lines.append)
@@ -97,7 +95,7 @@ def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
 
 
 @pytest.mark.cluster
-def test_start_when_all_nodes_are_down_then_names_the_primary_once_it_is_elected(cluster: Cluster):
+def test_start_of_a_stopped_cluster_names_the_primary_after_the_election(cluster: Cluster):
     cluster.begin()
     cluster.end()
 
@@ -129,7 +127,7 @@ def write_pid_file(cluster: Cluster, index: int, pid: int, start: Mapping[str, o
 
 @pytest.mark.skipif(not processes.PROC.exists(), reason="Linux has it")
 @pytest.mark.parametrize("other", [{"boot_id": "another"}, {"start_ticks": 1}])
-def test_running_when_the_pid_file_is_of_another_start_then_the_process_is_not_the_node(
+def test_pid_file_with_another_boot_id_or_start_time_matches_no_process(
     cluster: Cluster, namesake: psutil.Popen, other: Mapping[str, object], monkeypatch
 ):
     """With another boot or start time, the file refers to a process that has exited."""
@@ -148,7 +146,7 @@ def test_running_when_the_pid_file_is_of_another_start_then_the_process_is_not_t
     assert cluster.running() == ["node1"]
 
 
-def test_running_when_a_pid_file_is_stale_or_torn_then_no_process_is_taken_for_the_node(
+def test_stale_or_torn_pid_file_matches_no_process(
     cluster: Cluster,
 ):
     """Another process may have the pid by now, with other flags."""
@@ -161,7 +159,7 @@ def test_running_when_a_pid_file_is_stale_or_torn_then_no_process_is_taken_for_t
 
 
 @pytest.mark.parametrize(("off_s", "running"), [(0.5, ["node1"]), (-0.5, ["node1"]), (60, [])])
-def test_running_when_there_is_no_proc_then_the_creation_time_counts(
+def test_pid_file_is_matched_by_creation_time_on_systems_without_proc(
     cluster: Cluster,
     namesake: psutil.Popen,
     off_s: float,
@@ -181,7 +179,7 @@ def test_running_when_there_is_no_proc_then_the_creation_time_counts(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [1, 1 + PEER_PORT_OFFSET])
-def test_start_when_a_port_is_in_use_then_names_who_uses_it(cluster: Cluster, offset: int):
+def test_cluster_start_names_the_process_that_occupies_a_port(cluster: Cluster, offset: int):
     """Both ports of every node are tried before anything is started, and no directory is left."""
     port = cluster.base_port + offset
 
@@ -195,7 +193,7 @@ def test_start_when_a_port_is_in_use_then_names_who_uses_it(cluster: Cluster, of
 
 
 @pytest.mark.cluster
-def test_start_when_a_node_dies_then_shows_its_last_lines_and_stops_the_others(
+def test_first_start_shows_the_log_of_a_crashed_node_and_stops_the_others(
     cluster: Cluster, monkeypatch
 ):
     """The message has the exit status, and the last 15 lines of the log."""
@@ -214,7 +212,7 @@ def test_start_when_a_node_dies_then_shows_its_last_lines_and_stops_the_others(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_interrupted", [False, True])
-def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left_to_it(
+def test_timed_out_start_of_an_existing_cluster_leaves_its_nodes_running(
     cluster: Cluster, make, monkeypatch, is_interrupted: bool
 ):
     """To read a long log takes time. Stopping the nodes would make it longer."""
@@ -238,7 +236,7 @@ def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left
         ("FOREIGN", r"node2 belongs to cluster elsewhere, but .*data/node2"),
     ],
 )
-def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_running(
+def test_cluster_start_leaves_the_majority_running_when_one_node_fails(
     cluster: Cluster, monkeypatch, behaviour, message
 ):
     """One bad node is no reason to stop serving the data."""
@@ -262,7 +260,7 @@ def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_runnin
         ("LEARNER", "node2 is not a voter yet", True),
     ],
 )
-def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster(
+def test_timed_out_first_start_stops_all_nodes(
     make, monkeypatch, behaviour: str, message: str, is_interrupted: bool
 ):
     """A node is ready when it votes and has applied what was committed. The error names the reason."""
@@ -278,7 +276,7 @@ def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster
 
 
 @pytest.mark.cluster
-def test_start_when_a_node_is_loading_then_waits_as_long_as_it_makes_progress(make, monkeypatch):
+def test_cluster_start_waits_while_a_loading_node_makes_progress(make, monkeypatch):
     monkeypatch.setenv("FAKE_BEHIND", "node2")
     shown: list[str] = []
     cluster = make(nodes=2, clock=lambda: 0.6 * WAIT_TIMEOUT_S * len(shown))
@@ -296,7 +294,7 @@ def test_start_when_a_node_is_loading_then_waits_as_long_as_it_makes_progress(ma
 
 
 @pytest.mark.cluster
-def test_start_when_more_nodes_are_asked_for_then_the_new_ones_join(make):
+def test_start_with_a_higher_node_count_grows_the_cluster(make):
     """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
     two = make(nodes=2)
     two.begin()
@@ -335,7 +333,7 @@ RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
         ('{"format": 3, "nodes": []}', 0, "has format 3, but .* knows format 2"),
     ],
 )
-def test_bootstrap_when_the_record_does_not_fit_then_says_what_to_do(
+def test_start_explains_a_damaged_or_mismatched_cluster_json(
     cluster: Cluster, record: str, offset: int, message: str
 ):
     port = str(cluster.base_port + offset)
@@ -347,7 +345,7 @@ def test_bootstrap_when_the_record_does_not_fit_then_says_what_to_do(
 
 
 @pytest.mark.cluster
-def test_bootstrap_when_started_again_then_is_not_repeated(cluster: Cluster):
+def test_second_start_does_not_bootstrap_the_cluster_again(cluster: Cluster):
     """Only the very first start passes --primary, and only to node1."""
     cluster.begin()
     founded = cluster.cluster_id()
@@ -367,7 +365,7 @@ def test_bootstrap_when_started_again_then_is_not_repeated(cluster: Cluster):
 
 
 @pytest.mark.cluster
-def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
+def test_in_memory_start_is_refused_if_the_cluster_has_data_on_disk(make):
     """The store would be empty, and the way back would look like a mix-up of two clusters."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -384,7 +382,7 @@ def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
 
 
 @pytest.mark.cluster
-def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(make):
+def test_start_blames_cluster_json_if_all_nodes_have_another_cluster_id(make):
     """If no node fits the record, the record is wrong, and not the data of all nodes."""
     cluster = make(nodes=2)
     cluster.begin()
@@ -407,7 +405,7 @@ def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(ma
 
 
 @pytest.mark.cluster
-def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
+def test_cluster_stop_stops_the_primary_last(cluster: Cluster):
     """Otherwise nodes that are about to stop would hold an election."""
     cluster.begin()
     pids = {node.node_id: node.pid for node in cluster.status().nodes}
@@ -422,7 +420,7 @@ def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
     assert cluster.end() == ["The cluster is not running."]
 
 
-def test_stop_when_there_was_never_a_cluster_then_succeeds_and_leaves_no_trace(cluster: Cluster):
+def test_stop_without_a_cluster_succeeds_and_creates_no_directory(cluster: Cluster):
     """To stop what does not run is no error."""
     arguments = ["--action", "stop", *map(str, cluster.layout_args)]
     # A program that nobody runs. With the real one, other clusters on this host would count.
@@ -431,7 +429,7 @@ def test_stop_when_there_was_never_a_cluster_then_succeeds_and_leaves_no_trace(c
 
 
 @pytest.mark.cluster
-def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make, monkeypatch):
+def test_stop_kills_a_node_that_ignores_sigterm_after_the_deadline(make, monkeypatch):
     """The output says that SIGKILL was needed."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster = make(nodes=2, stop_timeout_s=0.5)
@@ -444,7 +442,7 @@ def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make,
 
 
 @pytest.mark.cluster
-def test_stop_when_the_kernel_frees_the_ports_late_then_waits_for_that(make, monkeypatch):
+def test_stop_waits_until_the_kernel_has_freed_the_ports(make, monkeypatch):
     """Otherwise a start right after the stop would find them in use."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -463,7 +461,7 @@ def test_stop_when_the_kernel_frees_the_ports_late_then_waits_for_that(make, mon
         *("backup --to missing", "export --to missing", "import --from redis://NOBODY", "monitor"),
     ],
 )
-def test_action_when_there_is_no_cluster_then_says_so_and_leaves_no_trace(
+def test_manager_commands_without_a_cluster_fail_and_create_no_directory(
     make, capsys, nobody: str, action: str
 ):
     """Perhaps the name of the directory is mistyped. Nobody has asked for a new cluster."""
@@ -478,7 +476,7 @@ def test_action_when_there_is_no_cluster_then_says_so_and_leaves_no_trace(
 
 
 @pytest.mark.slow
-def test_program_when_a_package_is_missing_then_says_how_to_install_it():
+def test_manager_says_how_to_install_a_missing_package():
     """It is easy to forget the virtual environment. -S hides what is installed."""
     done = subprocess.run(
         [sys.executable, "-S", ROOT / "cluster_manager.py", "--help"],
@@ -501,7 +499,7 @@ def test_program_when_a_package_is_missing_then_says_how_to_install_it():
         ("start --data-dir DIR/file", 2, "--data-dir: DIR/file is not a directory"),
     ],
 )
-def test_path_when_it_is_of_no_use_then_says_why(
+def test_manager_says_why_a_path_argument_is_unusable(
     make, tmp_path, capsys, monkeypatch, action: str, exit_status: int, message: str
 ):
     """Before anything is asked of the cluster, and without an errno."""
@@ -517,7 +515,7 @@ def test_path_when_it_is_of_no_use_then_says_why(
     assert capsys.readouterr().err.startswith(f"cluster_manager: {message}")
 
 
-def test_lock_when_another_manager_holds_it_then_waits_and_gives_up(make):
+def test_manager_gives_up_waiting_for_another_managers_lock(make):
     """Two managers never start or stop nodes of one directory at the same time."""
     one, other = make(), make(clock=itertools.count().__next__)
 
@@ -534,7 +532,7 @@ DESIGN_FIELDS = [
 
 
 @pytest.mark.cluster
-def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(cluster: Cluster):
+def test_status_exits_with_0_only_while_a_majority_is_healthy(cluster: Cluster):
     """0 means that a majority is healthy. Scripts rely on the names of the fields in the JSON."""
     argv = ("--action", "status", "--data-dir", cluster.data_dir)
     cluster.begin()
@@ -565,7 +563,7 @@ def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(clu
 
 
 @pytest.mark.cluster
-def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
+def test_status_shows_a_hung_node_as_alive_but_not_healthy(make):
     """A suspended process does not notice SIGTERM either, so the manager wakes it to stop it."""
     cluster = make(nodes=2)
     cluster.begin()
@@ -582,9 +580,7 @@ def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
     assert cluster.running() == []
 
 
-def test_status_when_a_process_has_not_opened_its_port_yet_then_it_is_starting(
-    make, monkeypatch, capsys
-):
+def test_status_shows_a_node_whose_port_is_not_open_yet_as_starting(make, monkeypatch, capsys):
     """It must not look dead. After a minute it does not count as starting any more."""
     cluster = make(nodes=1)
     arguments = ["--action", "status", *map(str, cluster.layout_args)]
@@ -603,12 +599,12 @@ def test_status_when_a_process_has_not_opened_its_port_yet_then_it_is_starting(
     assert "node1 does not answer" in capsys.readouterr().out
 
 
-def test_answer_when_a_node_closes_the_connection_instead_then_the_error_says_so():
+def test_manager_reports_a_connection_closed_without_an_answer():
     with pytest.raises(ValueError, match="closed the connection without an answer"):
         parse_reply(b"")
 
 
-def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
+def test_status_table_omits_columns_without_data(make, capsys):
     """The ports are left, where the nodes would be. The way out is named, --endpoints too."""
     cluster = make(nodes=1)
 
@@ -644,7 +640,7 @@ def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
 
 
 @pytest.mark.cluster
-def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(make):
+def test_ctrl_c_ends_the_monitor_but_not_the_nodes_it_restarted(make):
     """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -697,7 +693,7 @@ def watched(
 
 
 @pytest.mark.slow
-def test_monitor_when_a_node_dies_repeatedly_then_waits_longer_each_time(make):
+def test_monitor_backs_off_exponentially_for_a_node_that_keeps_crashing(make):
     """At once, then after 1, 2, 4 ... 30 s. The backoff resets after a minute's run."""
     cluster, clock, starts = watched(make, exit_status=3)
     pauses = []
@@ -722,9 +718,7 @@ def test_monitor_when_a_node_dies_repeatedly_then_waits_longer_each_time(make):
     ("exit_status", "why"),
     [(78, "its data or its cluster is wrong"), (79, "it was removed from the cluster")],
 )
-def test_monitor_when_starting_a_node_again_cannot_help_then_names_it_and_leaves_it(
-    make, exit_status, why
-):
+def test_monitor_does_not_restart_a_removed_or_misconfigured_node(make, exit_status, why):
     """Its data or its cluster is wrong, or it was removed."""
     cluster, clock, starts = watched(make, exit_status)
 
@@ -737,7 +731,7 @@ def test_monitor_when_starting_a_node_again_cannot_help_then_names_it_and_leaves
     assert len(starts) == 1
 
 
-def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
+def test_monitor_does_not_restart_a_node_stopped_on_purpose(make):
     """A node that is missing while another manager works has not died. A stop removes the pid file."""
     cluster, _, starts = watched(make, exit_status=1)
 
@@ -794,7 +788,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
         ),
     ],
 )
-def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, message, capsys, make):
+def test_manager_exits_with_2_and_a_reason_on_invalid_arguments(argv, message, capsys, make):
     """Wrong arguments are refused before anything starts. That includes those for the servers."""
     cluster = make(nodes=1)
     where = ["--base-port", str(cluster.base_port), "--data-dir", str(cluster.data_dir)]
@@ -806,7 +800,7 @@ def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, message, c
     assert not cluster.data_dir.exists()
 
 
-def test_configuration_file_when_it_makes_every_node_bootstrap_then_is_refused(make, tmp_path):
+def test_manager_refuses_a_config_file_that_makes_every_node_bootstrap(make, tmp_path):
     """Each node would bootstrap a cluster of its own."""
     (tmp_path / "kv.toml").write_text("primary = true")
 
@@ -815,7 +809,7 @@ def test_configuration_file_when_it_makes_every_node_bootstrap_then_is_refused(m
 
 
 @pytest.mark.cluster
-def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
+def test_server_flags_given_once_apply_to_every_later_start(make):
     """A restart without them would silently change the cluster."""
     cluster = make(nodes=1)
     done = run("--action", "start", *cluster.layout_args, "--", "--replication", "async")
@@ -846,7 +840,7 @@ def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
 
 
 @pytest.mark.cluster
-def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
+def test_manager_asks_for_a_restart_when_running_nodes_have_other_flags(make):
     """They would reach none of the nodes, or only those that were down."""
     cluster = make(server_args=["--fsync", "no"])
     cluster.begin()
@@ -870,7 +864,7 @@ def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
     assert other.output_lines[-1] == "Flags of all nodes: --fsync=no --backup-every=6h"
 
 
-def test_server_flags_when_a_file_is_missing_then_nothing_is_stopped_or_started(make):
+def test_manager_starts_no_node_if_a_server_flag_names_a_missing_file(make):
     """Otherwise a restart would take a node down that can't come back."""
     cluster = make(nodes=1, server_args=["--password-file", "missing"])
 
@@ -880,7 +874,7 @@ def test_server_flags_when_a_file_is_missing_then_nothing_is_stopped_or_started(
     assert cluster.argv("node1") == []
 
 
-def test_status_when_a_node_still_waits_for_a_cluster_then_names_none(make, monkeypatch):
+def test_status_does_not_take_an_unjoined_node_for_a_foreign_cluster(make, monkeypatch):
     """It was started by hand, and belongs to no cluster yet."""
     cluster = make(nodes=1)
     waiting = replace(cluster.status().nodes[0], role="LEARNER", managed=True)
@@ -890,7 +884,7 @@ def test_status_when_a_node_still_waits_for_a_cluster_then_names_none(make, monk
 
 
 @pytest.mark.cluster
-def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp_path: Path):
+def test_manager_reports_nodes_that_run_from_another_data_directory(make, tmp_path: Path):
     """With a mistyped directory, the ports of a running cluster look like its own."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -918,7 +912,7 @@ def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp
 
 
 @pytest.mark.cluster
-def test_start_when_nobody_reads_what_it_says_then_it_goes_on(make):
+def test_cluster_start_completes_when_its_stdout_is_closed(make):
     """``--action start | head -1`` does not interrupt the start."""
     cluster = make(nodes=1)
     reader, writer = os.pipe()
@@ -936,7 +930,7 @@ def test_start_when_nobody_reads_what_it_says_then_it_goes_on(make):
     assert cluster.running() == ["node1"]
 
 
-def test_free_ports_when_asked_then_gives_a_range_with_space_for_peer_ports():
+def test_find_free_ports_returns_a_consecutive_range_below_the_ephemeral_ports():
     """All are below the ports that the kernel gives to outgoing connections."""
     ports = find_free_ports(5)
 

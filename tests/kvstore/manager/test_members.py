@@ -37,7 +37,7 @@ def aside(cluster: Cluster) -> list[str]:
 # ---- Refusals ------------------------------------------------------------------------------------
 
 
-def test_change_when_it_does_not_fit_the_members_then_is_refused(cluster: Cluster):
+def test_add_replace_and_failover_refuse_an_unsuitable_node_name(cluster: Cluster):
     """Two processes must never have one name, and a running node is not lost."""
     before = pids(cluster)
 
@@ -55,7 +55,7 @@ def test_change_when_it_does_not_fit_the_members_then_is_refused(cluster: Cluste
     assert pids(cluster) == before
 
 
-def test_only_voter_is_neither_replaced_as_primary_nor_removed(make):
+def test_failover_and_remove_refuse_the_only_voter(make):
     """A learner can't lead. To end a cluster, stop it."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -72,7 +72,7 @@ def test_only_voter_is_neither_replaced_as_primary_nor_removed(make):
 # ---- Restart -------------------------------------------------------------------------------------
 
 
-def test_restart_when_done_then_rolls_with_the_primary_last_after_handing_over(cluster: Cluster):
+def test_rolling_restart_restarts_the_primary_last_after_a_leadership_transfer(cluster: Cluster):
     """The next node goes only when the one before votes again. A node that is down is the first.
 
     So the majority is as large as possible when a node that serves is stopped.
@@ -95,9 +95,7 @@ def test_restart_when_done_then_rolls_with_the_primary_last_after_handing_over(c
     assert cluster.status().primary == "node2"
 
 
-def test_restart_when_a_node_does_not_come_back_then_touches_no_other(
-    cluster: Cluster, monkeypatch
-):
+def test_rolling_restart_stops_at_a_node_that_does_not_come_back(cluster: Cluster, monkeypatch):
     """The other nodes keep running, and the exit status is 1."""
     before = pids(cluster)
     monkeypatch.setenv("FAKE_DIES", "node2")
@@ -111,7 +109,7 @@ def test_restart_when_a_node_does_not_come_back_then_touches_no_other(
     assert (after["node1"], after["node3"]) == (before["node1"], before["node3"])
 
 
-def test_restart_when_it_would_cost_the_majority_then_refuses_and_says_why(make):
+def test_rolling_restart_refuses_to_break_the_majority(make):
     """Two nodes tolerate no failure. To restart them, stop both."""
     cluster = make(nodes=2)
     cluster.begin()
@@ -123,7 +121,7 @@ def test_restart_when_it_would_cost_the_majority_then_refuses_and_says_why(make)
     assert pids(cluster) == before
 
 
-def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluster, monkeypatch):
+def test_interrupted_rolling_restart_leaves_no_node_down(cluster: Cluster, monkeypatch):
     """After a Ctrl-C during its stop, the node is started all the same."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster.kill_node("node2")
@@ -146,7 +144,7 @@ def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluste
     assert len(cluster.argv("node2")) == 3
 
 
-def test_restart_when_nothing_runs_then_starts(make):
+def test_restart_of_a_stopped_cluster_starts_its_nodes(make):
     """The same command helps after a reboot. A change of the members needs a majority."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -164,7 +162,7 @@ def test_restart_when_nothing_runs_then_starts(make):
 # ---- Failover ------------------------------------------------------------------------------------
 
 
-def test_failover_when_a_node_is_named_then_it_leads(make, monkeypatch):
+def test_failover_makes_the_named_node_primary(make, monkeypatch):
     """Without a name any other node leads. To name the primary changes nothing."""
     monkeypatch.setenv("FAKE_BUSY", "node1")  # it is asked again
     cluster = make()
@@ -185,7 +183,7 @@ def test_failover_when_a_node_is_named_then_it_leads(make, monkeypatch):
 # ---- Add -----------------------------------------------------------------------------------------
 
 
-def test_add_when_the_cluster_runs_then_returns_with_a_voter_more(cluster: Cluster, make):
+def test_add_command_returns_once_the_new_node_is_a_voter(cluster: Cluster, make):
     """The node gets the next free port, and later starts include it."""
     busy, free = cluster.base_port + 3, cluster.base_port + 4
     with socket.create_server(("127.0.0.1", busy)):
@@ -203,7 +201,7 @@ def test_add_when_the_cluster_runs_then_returns_with_a_voter_more(cluster: Clust
     assert later.status().failures_tolerated == 1
 
 
-def test_add_when_a_learner_is_asked_for_then_it_never_votes(cluster: Cluster):
+def test_node_added_as_a_learner_stays_a_learner_after_a_restart(cluster: Cluster):
     """Not after a later start either, and the cluster tolerates no further failure."""
     cluster.add("copy", True, cluster.output_lines.append)
 
@@ -226,7 +224,7 @@ def test_add_when_a_learner_is_asked_for_then_it_never_votes(cluster: Cluster):
         ("LEARNER", True, None),
     ],
 )
-def test_add_when_it_fails_then_everything_is_as_before(
+def test_failed_add_leaves_no_member_or_process_behind(
     make, monkeypatch, behaviour: str, is_interrupted: bool, message: str | None
 ):
     """No member, no process and no record of the node is left."""
@@ -247,7 +245,7 @@ def test_add_when_it_fails_then_everything_is_as_before(
 # ---- Remove --------------------------------------------------------------------------------------
 
 
-def test_remove_when_done_then_the_node_is_gone_and_its_data_kept(cluster: Cluster):
+def test_remove_command_stops_the_node_but_keeps_its_data(cluster: Cluster):
     """The primary hands over first: nobody waits for an election. A new member may take the name."""
     removed = cluster.status().member("node1")
     assert removed is not None
@@ -275,7 +273,7 @@ def test_remove_when_done_then_the_node_is_gone_and_its_data_kept(cluster: Clust
     assert added.port == removed.port
 
 
-def test_remove_when_the_rest_would_have_no_majority_then_refuses(cluster: Cluster):
+def test_remove_command_refuses_to_break_the_majority(cluster: Cluster):
     """If one of three nodes is down, only that one may go."""
     cluster.kill_node("node3")
 
@@ -287,9 +285,7 @@ def test_remove_when_the_rest_would_have_no_majority_then_refuses(cluster: Clust
     assert cluster.output_lines[-1] == "2 nodes tolerate 0 failures."
 
 
-def test_remove_when_the_node_is_on_another_host_then_only_its_membership_ends(
-    cluster: Cluster, nobody: str
-):
+def test_removing_a_node_on_another_host_only_ends_its_membership(cluster: Cluster, nobody: str):
     """Its machine may be gone permanently."""
     join_from_elsewhere(cluster, nobody)
 
@@ -321,7 +317,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
 # ---- Removed by someone else ---------------------------------------------------------------------
 
 
-def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(cluster: Cluster):
+def test_manager_reports_and_forgets_a_node_removed_by_member_remove(cluster: Cluster):
     """After MEMBER REMOVE the node ends by itself, and later starts leave it out."""
     query_node(cluster.node("node1").local_address, "MEMBER REMOVE node3")
     eventually(lambda: cluster.running() == ["node1", "node2"], "node3 has exited")
@@ -342,7 +338,7 @@ def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(c
     assert [node.node_id for node in cluster.nodes] == ["node1", "node2"]
 
 
-def test_status_when_nodes_report_alarms_or_progress_then_shows_them(make, monkeypatch):
+def test_manager_shows_node_alarms_and_snapshot_progress(make, monkeypatch):
     """A node with a full disk is healthy, but somebody has to know. A snapshot may take long."""
     monkeypatch.setenv("FAKE_TROUBLED", "node1")
     monkeypatch.setenv("FAKE_INSTALLING", "node2")
@@ -358,7 +354,7 @@ def test_status_when_nodes_report_alarms_or_progress_then_shows_them(make, monke
     assert "node1 reports: the disk is full." in table.stdout
 
 
-def test_start_when_nodes_were_removed_and_more_are_asked_for_then_uses_free_names(cluster, make):
+def test_growing_a_cluster_reuses_the_names_of_removed_nodes(cluster, make):
     """Recorded nodes keep their names and ports."""
     cluster.remove("node2", cluster.output_lines.append)
     four = make(nodes=4)
@@ -370,7 +366,7 @@ def test_start_when_nodes_were_removed_and_more_are_asked_for_then_uses_free_nam
     assert four.status().voters == 4
 
 
-def test_monitor_when_another_manager_adds_a_node_then_watches_it_too(cluster: Cluster, make):
+def test_monitor_restarts_a_node_added_by_another_manager(cluster: Cluster, make):
     """The monitor reads the record at every poll."""
     other = make(nodes=None)
     other.add("node4", report=other.output_lines.append)
@@ -388,7 +384,7 @@ def test_monitor_when_another_manager_adds_a_node_then_watches_it_too(cluster: C
 # ---- Replace -------------------------------------------------------------------------------------
 
 
-def test_replace_when_a_directory_is_lost_then_a_new_member_has_the_name(cluster: Cluster):
+def test_replace_gives_a_node_with_a_lost_directory_a_new_member_id(cluster: Cluster):
     """The vote of the old member never counts again."""
     old = cluster.status().node("node2").member_id
     cluster.kill_node("node2")
@@ -406,7 +402,7 @@ def test_replace_when_a_directory_is_lost_then_a_new_member_has_the_name(cluster
     assert [node.node_id for node in cluster.nodes] == ["node1", "node2", "node3"]
 
 
-def test_replace_when_the_new_one_fails_then_may_be_repeated(cluster: Cluster, monkeypatch):
+def test_failed_node_replacement_can_be_repeated(cluster: Cluster, monkeypatch):
     """The old member is gone by then. Its damaged directory is kept: it may show the cause."""
     cluster.kill_node("node2")
     (cluster.node("node2").directory / "identity.json").write_text("torn {")
@@ -421,7 +417,7 @@ def test_replace_when_the_new_one_fails_then_may_be_repeated(cluster: Cluster, m
     assert aside(cluster) == ["node2.removed"]
 
 
-def test_replace_when_a_machine_is_gone_then_the_node_comes_up_here(cluster: Cluster, nobody: str):
+def test_replace_starts_the_node_of_a_lost_machine_on_the_local_host(cluster: Cluster, nobody: str):
     """The new node runs on this host."""
     join_from_elsewhere(cluster, nobody)
 
@@ -431,7 +427,7 @@ def test_replace_when_a_machine_is_gone_then_the_node_comes_up_here(cluster: Clu
     assert cluster.node("far").port == cluster.base_port + 3
 
 
-def test_replace_when_the_node_answers_on_another_host_then_refuses(cluster: Cluster):
+def test_replace_refuses_a_node_that_still_answers_on_another_host(cluster: Cluster):
     """The manager asks the node itself, because it cannot see its process."""
 
     class Far(socketserver.StreamRequestHandler):

@@ -36,7 +36,7 @@ EXPIRY_MS = 4_102_444_800_000
 FRESH = {"shards": [], "keys": 2, "cluster_id": "id", "other_databases": []}
 
 
-def test_keys_are_equal_when_they_have_the_same_value_and_expiry() -> None:
+def test_migration_compares_keys_by_value_and_expiry() -> None:
     now_ms = int(time.time() * 1000)
     one, other = (encode_dump(SetValue(members)) for members in ([b"a", b"b"], [b"b", b"a"]))
 
@@ -51,7 +51,7 @@ def test_keys_are_equal_when_they_have_the_same_value_and_expiry() -> None:
     assert not KeyCopy(b"").is_equivalent(NO_KEY)
 
 
-def test_key_when_the_target_has_a_type_that_this_store_lacks_then_it_is_another() -> None:
+def test_migration_treats_a_target_key_of_an_unsupported_type_as_different() -> None:
     """One that nobody here knows may be the same: that has to be said."""
     ours = KeyCopy(None, encode_dump(SetValue([b"a"])))
     array, unknown = bytes.fromhex("1c01000003016b"), b"\x63\x01v"
@@ -61,14 +61,14 @@ def test_key_when_the_target_has_a_type_that_this_store_lacks_then_it_is_another
         ours.is_equivalent(KeyCopy(None, with_trailer(unknown)))
 
 
-def test_target_is_at_a_loopback_address_then_only_programs_of_one_host_find_it() -> None:
+def test_migration_detects_a_loopback_target_that_remote_clients_cannot_reach() -> None:
     assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "127.0.0.1"]) == "127.0.0.1"
     assert unreachable_target_host("node-1", ["localhost"]) == "localhost"
     assert unreachable_target_host("127.0.0.1", ["127.0.0.1"]) == ""
     assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "redis-1"]) == ""
 
 
-def test_migration_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
+def test_migration_gives_up_without_pausing_writes_if_it_cannot_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     source = mock.Mock()
@@ -102,7 +102,7 @@ def settled_move(steps: list[object]) -> migrate._Migration:
     return migrate._Migration(source, target, 2, mock.Mock())
 
 
-def test_migration_when_many_keys_have_changed_then_they_are_copied_before_writes_stop(
+def test_migration_copies_a_backlog_of_changed_keys_before_pausing_writes(
     settled_move: migrate._Migration, steps: list[object]
 ) -> None:
     """Else the stop would be over before all are there, and in vain."""
@@ -111,7 +111,7 @@ def test_migration_when_many_keys_have_changed_then_they_are_copied_before_write
     assert steps == [2, "STOP", "DUMP", "FINISH"]
 
 
-def test_migration_when_no_replica_has_the_last_writes_then_it_does_not_switch_yet(
+def test_migration_delays_the_cutover_until_the_target_has_replicated_all_writes(
     settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would be lost if the target's master died now."""
@@ -124,7 +124,7 @@ def test_migration_when_no_replica_has_the_last_writes_then_it_does_not_switch_y
     assert steps == [2, "STOP", "DUMP", "END", "STOP", "DUMP", "FINISH"]
 
 
-def test_migration_when_something_fails_after_the_switch_then_no_key_is_written_again(
+def test_migration_copies_no_key_again_after_a_failure_past_the_cutover(
     settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs write to the target by then."""
@@ -139,7 +139,7 @@ def test_migration_when_something_fails_after_the_switch_then_no_key_is_written_
     assert steps == [2, "STOP", "DUMP", "FINISH"]
 
 
-def test_migration_when_nothing_can_be_printed_then_that_changes_nothing(
+def test_migration_completes_even_if_printing_fails(
     steps: list[object], settled_move: migrate._Migration, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, target = settled_move._source, settled_move._target
@@ -225,7 +225,7 @@ def run(nodes: Cluster, target: Any, *, back: bool = False, **options: Any) -> s
 
 
 @pytest.mark.slow
-def test_migration_when_keys_of_all_types_are_there_then_they_come_and_go_back(
+def test_keys_of_all_types_migrate_to_a_redis_cluster_and_back(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     contents = {
@@ -258,7 +258,7 @@ def test_migration_when_keys_of_all_types_are_there_then_they_come_and_go_back(
 
 
 @pytest.mark.slow
-def test_import_when_one_node_of_a_cluster_is_named_then_the_keys_of_all_shards_come(
+def test_import_from_one_redis_cluster_node_copies_the_keys_of_all_shards(
     nodes: Cluster, here: Any, target: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -272,7 +272,7 @@ def test_import_when_one_node_of_a_cluster_is_named_then_the_keys_of_all_shards_
 
 
 @pytest.mark.slow
-def test_migration_when_clients_write_all_the_time_then_each_write_is_done_once(
+def test_migration_under_load_applies_each_write_exactly_once(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     """Also if the primary dies meanwhile. The program goes on in the target."""
@@ -314,7 +314,7 @@ def test_migration_when_clients_write_all_the_time_then_each_write_is_done_once(
 
 
 @pytest.mark.slow
-def test_migration_when_a_batch_session_writes_then_the_target_has_what_was_acknowledged(
+def test_migration_target_has_every_write_acknowledged_to_kvstore_redis(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     """``kvstore.redis`` waits out the pause, and then reports MOVED like redis-py."""
@@ -337,7 +337,7 @@ def test_migration_when_a_batch_session_writes_then_the_target_has_what_was_ackn
 
 
 @pytest.mark.slow
-def test_migration_when_a_shard_has_lost_its_data_then_its_keys_are_copied_again(
+def test_migration_copies_keys_again_to_a_target_shard_that_lost_its_data(
     nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one without a replica that was restarted. It is noticed even after the comparison."""
@@ -358,7 +358,7 @@ def test_migration_when_a_shard_has_lost_its_data_then_its_keys_are_copied_again
 
 
 @pytest.mark.slow
-def test_mark_was_forgotten_then_it_comes_again_with_the_next_keys(target: Any) -> None:
+def test_migration_rewrites_its_ownership_marker_after_the_target_is_flushed(target: Any) -> None:
     """Else the next command would take them for somebody else's."""
     (node, *_) = target.get_primaries()
     with closing(TargetStore(f"redis://127.0.0.1:{node.port}")) as keys:
@@ -369,7 +369,7 @@ def test_mark_was_forgotten_then_it_comes_again_with_the_next_keys(target: Any) 
 
 
 @pytest.mark.slow
-def test_migration_when_something_does_not_fit_then_names_it_and_writes_nothing(
+def test_migration_lists_all_preflight_failures_and_writes_nothing(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     target.set("foreign", "x")
@@ -385,7 +385,7 @@ def test_migration_when_something_does_not_fit_then_names_it_and_writes_nothing(
 
 
 @pytest.mark.slow
-def test_migration_when_another_one_is_in_progress_then_it_is_refused(
+def test_second_concurrent_migration_is_refused(
     nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The slower one would write old values over new ones in the target."""
@@ -404,7 +404,7 @@ def test_migration_when_another_one_is_in_progress_then_it_is_refused(
 
 
 @pytest.mark.slow
-def test_migration_when_it_was_interrupted_then_writes_go_on_and_the_next_one_completes_it(
+def test_interrupted_migration_resumes_writes_and_is_completed_by_the_next_run(
     nodes: Cluster,
     target: Any,
     here: Any,

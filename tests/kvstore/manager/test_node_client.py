@@ -57,14 +57,16 @@ def verdict(address: Address) -> str:
     return health_summary(ClusterOperator([address]).status()).plain
 
 
-def test_waiting_node_when_asked_with_a_password_then_tells_its_status(monkeypatch):
+def test_manager_with_a_password_gets_the_status_of_an_unjoined_node(monkeypatch):
     monkeypatch.setattr(node_client, "_login", Login(password="secret"))
     with answering(as_waiting_node) as address:
         assert verdict(address) == NOT_JOINED
 
 
 @pytest.mark.slow
-def test_node_without_tls_is_believed_only_that_it_waits(monkeypatch, tmp_path: Path):
+def test_tls_manager_trusts_a_plaintext_status_only_if_it_says_not_joined(
+    monkeypatch, tmp_path: Path
+):
     """It never gets the password."""
     authority = make_certificates(tmp_path).authority
     login = Login(password="secret", speaks_tls=True, authority=authority)
@@ -82,7 +84,7 @@ def test_node_without_tls_is_believed_only_that_it_waits(monkeypatch, tmp_path: 
     assert b"secret" not in b"".join(received)
 
 
-def test_node_when_it_is_full_of_clients_then_is_called_that():
+def test_status_reports_a_node_that_has_reached_maxclients():
     with answering(lambda _: b"-ERR max number of clients reached\r\n") as address:
         status = ClusterOperator([address]).status()
 
@@ -90,13 +92,13 @@ def test_node_when_it_is_full_of_clients_then_is_called_that():
     assert health_summary(status).plain.startswith("Not known: the nodes that run are too busy")
 
 
-def test_node_when_it_accepts_but_never_answers_then_is_overloaded_or_hangs():
+def test_node_that_accepts_but_never_answers_is_reported_as_overloaded_or_hung():
     with answering(lambda _: b"") as address, pytest.raises(OverloadedError, match="or hangs"):
         query_node(address, "CLUSTER", 0.2)
 
 
 @pytest.mark.slow
-def test_node_when_it_misses_the_first_request_then_is_asked_again():
+def test_manager_retries_an_unanswered_status_request():
     ignored = [b""]
     with answering(lambda line: ignored.pop() if ignored else as_waiting_node(line)) as address:
         assert verdict(address) == NOT_JOINED

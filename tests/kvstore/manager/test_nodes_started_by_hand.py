@@ -36,7 +36,7 @@ def run(*argv: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.cluster
-def test_status_shows_them_stop_stops_them_and_start_resumes_them(tmp_path: Path) -> None:
+def test_status_stop_and_start_work_on_manually_started_nodes(tmp_path: Path) -> None:
     ports = find_free_ports(3)
     here = "--base-port", ports[0], "--data-dir", tmp_path / "data"
     with ExitStack() as stack:
@@ -72,7 +72,9 @@ def test_status_shows_them_stop_stops_them_and_start_resumes_them(tmp_path: Path
 
 
 @pytest.mark.cluster
-def test_nodes_keep_their_password_and_limits_through_a_death_and_a_restart(tmp_path: Path) -> None:
+def test_manually_started_nodes_keep_their_flags_when_the_manager_restarts_them(
+    tmp_path: Path,
+) -> None:
     ports = find_free_ports(3)
     (tmp_path / "password").write_text("a-long-password")
     (tmp_path / "first.toml").write_text("primary = true")
@@ -117,7 +119,7 @@ def command_of(home: Path, port: int, node_id: str, given: list[str] | None = No
     return spawn.call_args.args[0]
 
 
-def test_own_flags_last_until_they_are_replaced_and_reach_an_empty_node(tmp_path: Path) -> None:
+def test_flags_of_a_manually_started_node_are_reused_until_replaced(tmp_path: Path) -> None:
     leave_data(
         tmp_path, 7000, "--fsync=no", "--http-port=8000", KV_MAX_MEMORY="1gb", KV_LEARNER="false"
     )
@@ -138,7 +140,7 @@ def test_own_flags_last_until_they_are_replaced_and_reach_an_empty_node(tmp_path
         ([], 7100, "it had --port=7100"),
     ],
 )
-def test_start_when_it_cannot_repeat_a_setting_then_refuses(
+def test_start_refuses_a_node_whose_previous_settings_cannot_be_reproduced(
     tmp_path, monkeypatch, flags, port, message
 ):
     monkeypatch.chdir(tmp_path)
@@ -150,7 +152,7 @@ def test_start_when_it_cannot_repeat_a_setting_then_refuses(
         command_of(tmp_path, 7000, "node1")
 
 
-def test_start_when_an_older_version_left_the_data_then_asks_for_the_flags(tmp_path: Path) -> None:
+def test_start_asks_for_the_flags_if_an_older_version_recorded_none(tmp_path: Path) -> None:
     [port, *_] = find_free_ports(3)
     (leave_data(tmp_path, port) / FILE_NAME).unlink()
 
@@ -162,14 +164,16 @@ def test_start_when_an_older_version_left_the_data_then_asks_for_the_flags(tmp_p
     assert "--fsync=no" in command_of(tmp_path, port, "node1", ["--fsync=no"])
 
 
-def test_port_in_a_nodes_own_file_becomes_no_flag_that_would_hide_an_edit(tmp_path: Path) -> None:
+def test_manager_does_not_turn_a_port_from_a_config_file_into_a_flag(tmp_path: Path) -> None:
     (config := tmp_path / "node1.toml").write_text("http-port = 8000")
     leave_data(tmp_path, 7000, f"--config={config}")
 
     assert command_of(tmp_path, 7000, "node1")[-1] == f"--config={config}"
 
 
-def test_own_flag_may_depend_on_a_variable_that_is_still_set(tmp_path, monkeypatch) -> None:
+def test_recorded_flag_may_depend_on_an_environment_variable_that_is_still_set(
+    tmp_path, monkeypatch
+) -> None:
     leave_data(tmp_path, 7000, "--backup-log=2h", KV_BACKUP_EVERY="1h")
     monkeypatch.setenv("KV_BACKUP_EVERY", "1h")
 

@@ -93,7 +93,7 @@ def silent(_: str) -> None:
 # ---- Leadership ----------------------------------------------------------------------------------
 
 
-def test_failover_when_a_client_writes_then_it_sees_no_election_timeout_and_no_error(cluster):
+def test_writing_client_sees_no_error_or_election_timeout_during_a_failover(cluster):
     """The old primary hands over, and the new one serves at once."""
     with writing(cluster) as goes_on:
         cluster.manager.failover("node3", silent)
@@ -103,7 +103,7 @@ def test_failover_when_a_client_writes_then_it_sees_no_election_timeout_and_no_e
     assert cluster.primary() != "node3"
 
 
-def test_restart_when_a_client_writes_then_all_processes_are_new_and_it_sees_no_error(cluster):
+def test_writing_client_sees_no_error_during_a_rolling_restart(cluster):
     """Members and data are as before, and no election timeout passes."""
     before = cluster.manager.status()
 
@@ -119,7 +119,7 @@ def test_restart_when_a_client_writes_then_all_processes_are_new_and_it_sees_no_
 # ---- Members -------------------------------------------------------------------------------------
 
 
-def test_directory_when_it_is_lost_then_the_same_command_brings_back_a_new_member(cluster):
+def test_start_brings_back_a_node_with_a_lost_directory_as_a_new_member(cluster):
     """The new member has another id, so the old vote never counts again."""
     victim = cluster.secondaries()[0]
     old = cluster.manager.status().member(victim)
@@ -137,7 +137,7 @@ def test_directory_when_it_is_lost_then_the_same_command_brings_back_a_new_membe
     assert cluster.manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
-def test_cluster_when_it_grows_to_five_and_shrinks_to_three_then_a_client_sees_no_error():
+def test_writing_client_sees_no_error_while_the_cluster_grows_and_shrinks():
     """From 1 node to 3, to 5 and back to 3. The first primary is among those that leave."""
     with Cluster(nodes=1) as cluster:
         manager = cluster.manager
@@ -152,7 +152,7 @@ def test_cluster_when_it_grows_to_five_and_shrinks_to_three_then_a_client_sees_n
         assert manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
-def test_learner_when_it_was_added_then_it_has_the_data_and_never_a_vote(cluster):
+def test_added_learner_gets_the_data_but_no_vote(cluster):
     """It answers stale reads, and no majority waits for it."""
     cluster.manager.add("copy", True, report=silent)
     cluster.ask(cluster.primary(), "SET shared value")
@@ -167,7 +167,7 @@ def test_learner_when_it_was_added_then_it_has_the_data_and_never_a_vote(cluster
     cluster.manager.remove("copy", silent)
 
 
-def test_name_when_two_processes_live_under_it_then_the_second_is_refused(cluster, tmp_path):
+def test_second_process_with_a_running_nodes_name_is_refused(cluster, tmp_path):
     """A directory and ports of its own do not make it another node."""
     [port] = find_free_ports(1)
     join = ",".join(map(str, cluster.manager.addresses))
@@ -186,7 +186,7 @@ def test_name_when_two_processes_live_under_it_then_the_second_is_refused(cluste
     assert cluster.manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
-def test_node_when_a_client_removes_it_then_it_exits_with_79_and_is_not_restarted(cluster):
+def test_node_removed_by_member_remove_exits_with_79_and_is_not_restarted(cluster):
     """A removed node must not come back by itself."""
     victim = cluster.secondaries()[0]
 
@@ -206,7 +206,7 @@ def test_node_when_a_client_removes_it_then_it_exits_with_79_and_is_not_restarte
     assert cluster.manager.status().node(victim).removed
 
 
-def test_stop_when_a_client_holds_a_connection_then_all_nodes_exit_cleanly(cluster):
+def test_cluster_stops_cleanly_while_a_client_is_connected(cluster):
     """The primary hands over if it can, and waits for nobody else."""
     output: list[str] = []
     with cluster.resp(cluster.primary()) as connection:
@@ -220,7 +220,7 @@ def test_stop_when_a_client_holds_a_connection_then_all_nodes_exit_cleanly(clust
 # ---- Backup --------------------------------------------------------------------------------------
 
 
-def test_backup_when_all_is_lost_then_a_new_cluster_has_every_key(tmp_path: Path):
+def test_cluster_restored_from_a_backup_has_every_key(tmp_path: Path):
     """Even the last write before the backup. The old nodes cannot join."""
     path = tmp_path / "backup.kv"
     with Cluster(*STEADY_TIMERS) as cluster, cluster.client() as client:
@@ -252,7 +252,7 @@ def test_backup_when_all_is_lost_then_a_new_cluster_has_every_key(tmp_path: Path
 
 
 @pytest.mark.proof
-def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_write(tmp_path):
+def test_backup_from_the_last_surviving_node_has_every_acknowledged_write(tmp_path):
     """The survivor does not know what is committed, and has applied nothing since its restart."""
     path = tmp_path / "rescued.kv"
     with Cluster(*STEADY_TIMERS) as cluster:
@@ -292,7 +292,7 @@ def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_
 # ---- In memory -----------------------------------------------------------------------------------
 
 
-def test_in_memory_node_when_it_dies_then_comes_back_as_a_new_member(tmp_path: Path):
+def test_killed_in_memory_node_comes_back_as_a_new_member(tmp_path: Path):
     """No write is lost while a majority lives. After a stop of all, only a backup has the data."""
     with Cluster("--in-memory", *STEADY_TIMERS) as cluster:
         victim = cluster.secondaries()[0]

@@ -93,7 +93,7 @@ def restore(*args: str | Path) -> int:
     return main(["--action", "restore", *map(str, args)])
 
 
-def test_restore_when_nothing_runs_then_writes_the_backup_of_that_time(
+def test_point_in_time_restore_writes_a_backup_file_without_a_running_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """It says what a person wants to check, and takes the place of an older file."""
@@ -114,7 +114,7 @@ def test_restore_when_nothing_runs_then_writes_the_backup_of_that_time(
     assert load_state_from_db_file(path)[1].keys.get(b"k") == b"20"
 
 
-def test_restore_when_another_cluster_has_the_usual_place_then_looks_only_at_its_own(
+def test_point_in_time_restore_searches_only_the_clusters_own_directories(
     tmp_path: Path,
 ) -> None:
     nodes = LocalNodes(None, 7000, tmp_path, ["--backup-every=1h"])
@@ -123,7 +123,7 @@ def test_restore_when_another_cluster_has_the_usual_place_then_looks_only_at_its
     assert nodes.restore_directories == (tmp_path, Path("/srv/shared"))
 
 
-def test_restore_when_the_time_is_out_of_range_then_says_what_is_available(
+def test_restore_to_a_time_out_of_range_lists_the_restorable_periods(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An older file stays as it is."""
@@ -146,7 +146,7 @@ def test_restore_when_the_time_is_out_of_range_then_says_what_is_available(
     assert sorted(each.name for each in tmp_path.glob("then*")) == ["then.kv"]
 
 
-def test_restore_when_no_backup_was_made_since_the_last_one_then_says_that_one_is_needed(
+def test_point_in_time_restore_of_a_restored_cluster_says_it_needs_a_new_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The log of a restored cluster begins with the backup, not with the first entry."""
@@ -166,7 +166,7 @@ def test_restore_when_no_backup_was_made_since_the_last_one_then_says_that_one_i
     assert "next backup" not in capsys.readouterr().err
 
 
-def test_restore_when_an_older_backup_is_all_there_is_then_names_none_of_another_cluster(
+def test_point_in_time_restore_suggests_no_backup_of_another_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Several clusters may share the folder. Without data of ours, a person has to know whose it is."""
@@ -191,7 +191,7 @@ def test_restore_when_an_older_backup_is_all_there_is_then_names_none_of_another
     assert output.endswith(f"FILE\n  {ours}\n  {others[1]}\n  {others[2]}\n")
 
 
-def test_restore_when_the_nodes_were_configured_by_variables_then_looks_where_they_write_backups(
+def test_point_in_time_restore_searches_the_kv_backup_to_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes get the variables of the manager, but not those for clients."""
@@ -210,7 +210,7 @@ def test_restore_when_the_nodes_were_configured_by_variables_then_looks_where_th
         (1, 29, "not sure yet"),
     ],
 )
-def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
+def test_point_in_time_restore_from_one_log_requires_it_to_match_the_primary(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -230,7 +230,7 @@ def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
 
 
 @pytest.mark.parametrize("at", [28, 40])
-def test_restore_when_all_nodes_are_dead_then_names_the_latest_time_that_works(
+def test_point_in_time_restore_without_live_nodes_names_the_latest_safe_time(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     write_member(tmp_path, "a", entries(1, 30))
@@ -249,7 +249,7 @@ def test_restore_when_all_nodes_are_dead_then_names_the_latest_time_that_works(
 
 
 @pytest.mark.cluster
-def test_restore_when_only_one_nodes_directory_is_at_hand_then_asks_the_cluster(
+def test_point_in_time_restore_from_one_nodes_directory_asks_the_live_cluster(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As on a machine of a real cluster: there is no record of a manager either."""
@@ -268,7 +268,7 @@ def test_restore_when_only_one_nodes_directory_is_at_hand_then_asks_the_cluster(
 
 
 @pytest.mark.cluster
-def test_restore_when_the_backup_is_on_another_machine_then_names_its_node(
+def test_point_in_time_restore_names_the_node_that_has_the_needed_backup(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster, at, _ = accident
@@ -282,7 +282,7 @@ def test_restore_when_the_backup_is_on_another_machine_then_names_its_node(
 
 
 @pytest.mark.cluster
-def test_restore_when_only_some_keys_are_wanted_then_restores_them_while_the_cluster_runs(
+def test_point_in_time_restore_puts_selected_keys_back_into_a_running_cluster(
     accident: Accident,
 ) -> None:
     """What was written since under other keys stays. Done again, it changes nothing."""
@@ -309,7 +309,7 @@ def test_restore_when_only_some_keys_are_wanted_then_restores_them_while_the_clu
 
 
 @pytest.mark.cluster
-def test_restore_when_all_was_deleted_after_a_failover_then_a_new_cluster_is_as_before(
+def test_point_in_time_restore_undoes_a_flushall_issued_after_a_failover(
     accident: Accident,
 ) -> None:
     """A second restore can go back further, into the time of the old cluster."""

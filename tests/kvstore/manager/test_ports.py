@@ -11,7 +11,7 @@ from tests.support.program import ROOT, run_program
 
 
 @pytest.mark.parametrize("count", [3, 25])
-def test_ports_when_found_then_none_of_them_is_offered_again(monkeypatch, count: int) -> None:
+def test_find_free_ports_never_returns_a_port_twice(monkeypatch, count: int) -> None:
     found = find_free_ports(count)
     monkeypatch.setattr(ports, "_BLOCKS", range(found[0], found[-1] + 1, 10))
 
@@ -20,7 +20,7 @@ def test_ports_when_found_then_none_of_them_is_offered_again(monkeypatch, count:
     assert all(is_port_free("127.0.0.1", port) for port in found)
 
 
-def test_ports_when_found_then_another_process_cannot_reserve_them() -> None:
+def test_ports_from_find_free_ports_cannot_be_reserved_by_another_process() -> None:
     [port] = find_free_ports(1)
     program = f"from kvstore.manager import ports; print(ports._reserve_block({port}))"
 

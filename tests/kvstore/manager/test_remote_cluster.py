@@ -31,7 +31,7 @@ def endpoints(cluster: Cluster, *node_ids: str) -> str:
 
 
 @pytest.mark.cluster
-def test_status_when_one_endpoint_is_given_then_shows_all_members(cluster: Cluster):
+def test_status_with_one_endpoint_shows_all_members(cluster: Cluster):
     """Pids and memory are not known, because only the node's own host can see them."""
     argv = ("--action", "status", "--endpoints", endpoints(cluster, "node2"))
 
@@ -59,7 +59,7 @@ def test_status_when_one_endpoint_is_given_then_shows_all_members(cluster: Clust
 
 
 @pytest.mark.cluster
-def test_status_when_some_nodes_are_of_another_host_then_the_manager_counts_them(cluster, make):
+def test_status_counts_members_that_run_on_other_hosts(cluster, make):
     """The nodes of a majority may run on several hosts, each with a manager."""
     far = psutil.Process(cluster.status().node("node3").pid)
     here = make(nodes=None)
@@ -73,7 +73,7 @@ def test_status_when_some_nodes_are_of_another_host_then_the_manager_counts_them
     assert {node.node_id for node in status.nodes if not node.managed} == {"node3"}
 
 
-def test_status_when_no_endpoint_answers_then_names_them(monkeypatch, capsys, nobody):
+def test_status_names_the_endpoints_that_do_not_answer(monkeypatch, capsys, nobody):
     """Their addresses are all that is known. The login is that of the URL, as in other programs."""
     used: list[Login] = []
     monkeypatch.setattr(subcommands, "use_login", used.append)
@@ -108,7 +108,7 @@ def locked() -> Iterator[socketserver.TCPServer]:
         ("give it a --password-file", "refuses access: give it a --password-file."),
     ],
 )
-def test_status_when_a_node_does_not_let_us_in_then_names_the_variable(
+def test_status_names_the_environment_variable_to_set_when_access_is_refused(
     locked, capsys, tmp_path, message: str, shown: str
 ):
     """Whether the cluster is healthy is not known then."""
@@ -127,7 +127,7 @@ def test_status_when_a_node_does_not_let_us_in_then_names_the_variable(
 
 
 @pytest.mark.slow
-def test_status_when_the_authority_is_missing_then_names_the_file(locked, monkeypatch):
+def test_status_names_a_missing_ca_file(locked, monkeypatch):
     """It is our file, and no node's fault."""
     monkeypatch.setenv("KV_TLS_CA", "missing.pem")
 
@@ -137,7 +137,7 @@ def test_status_when_the_authority_is_missing_then_names_the_file(locked, monkey
     assert "a file for TLS is missing: missing.pem (see KV_TLS_CA" in done.stderr
 
 
-def test_backup_when_a_survivor_is_named_then_the_login_is_the_callers(
+def test_backup_from_node_uses_the_login_from_the_callers_environment(
     monkeypatch, tmp_path, capsys, nobody
 ):
     """No cluster is recorded here, so there are no flags that would know better."""
@@ -152,9 +152,7 @@ def test_backup_when_a_survivor_is_named_then_the_login_is_the_callers(
     assert {login.speaks_tls for login in used} == {True}
 
 
-def test_backup_when_there_is_no_primary_then_names_the_way_to_save_a_survivor(
-    capsys, tmp_path, nobody
-):
+def test_backup_without_a_primary_suggests_the_from_node_flag(capsys, tmp_path, nobody):
     """A cluster that has lost its majority needs a backup most."""
     path = str(tmp_path / "backup.kv")
 
@@ -164,7 +162,7 @@ def test_backup_when_there_is_no_primary_then_names_the_way_to_save_a_survivor(
 
 
 @pytest.mark.cluster
-def test_wait_when_a_node_is_missing_then_returns_once_all_are_back(cluster: Cluster):
+def test_status_wait_returns_once_all_nodes_are_back(cluster: Cluster):
     """After that it is safe to restart the next machine."""
     where = endpoints(cluster, "node1", "node2")
     cluster.kill_node("node2")
@@ -185,7 +183,7 @@ def test_wait_when_a_node_is_missing_then_returns_once_all_are_back(cluster: Clu
 
 
 @pytest.mark.cluster
-def test_changes_when_endpoints_are_given_then_are_made_from_any_machine(cluster: Cluster):
+def test_failover_and_remove_work_remotely_through_endpoints(cluster: Cluster):
     """Another node leads, and a member is removed. Its process then ends by itself."""
     where = ("--endpoints", endpoints(cluster, "node3"))
 
@@ -200,7 +198,7 @@ def test_changes_when_endpoints_are_given_then_are_made_from_any_machine(cluster
 
 
 @pytest.mark.cluster
-def test_monitor_when_endpoints_are_given_then_reports_what_changes(cluster: Cluster):
+def test_remote_monitor_reports_health_changes_with_timestamps(cluster: Cluster):
     """Each line has its time. Nothing is restarted, because no process is in reach."""
     argv = ("--action", "monitor", "--endpoints", endpoints(cluster, "node1"))
     watching = subprocess.Popen(command(*argv), stdout=subprocess.PIPE, text=True)
@@ -228,7 +226,9 @@ def test_monitor_when_endpoints_are_given_then_reports_what_changes(cluster: Clu
         (["--action", "status", "--", "--fsync", "no"], "not for --endpoints"),
     ],
 )
-def test_endpoints_when_the_rest_is_for_this_host_then_says_so(argv, message, capsys, nobody):
+def test_endpoints_flag_is_refused_with_local_only_commands_and_flags(
+    argv, message, capsys, nobody
+):
     """Processes can only be started and stopped where they run."""
     with pytest.raises(SystemExit) as caught:
         main(["--endpoints", nobody, *argv])

@@ -60,7 +60,7 @@ def check_watchers_start_anew(
 
 @pytest.mark.cluster
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-def test_followers_when_data_is_restored_then_they_get_every_change_or_resync(
+def test_watchers_and_redis_replicas_get_every_change_or_resync_after_a_restore(
     tmp_path: Path,
 ) -> None:
     with (
@@ -101,7 +101,7 @@ def test_followers_when_data_is_restored_then_they_get_every_change_or_resync(
 
 
 @simulated
-def test_followers_when_the_restored_clusters_clock_is_behind_then_they_resync() -> None:
+def test_watchers_and_replicas_resync_after_a_restore_with_the_clock_set_back() -> None:
     """The time does not tell the two clusters apart then."""
     cluster, backup = SimulatedCluster.found(), MOUNT_ROOT / "backup"
     with KVStoreClient(cluster.endpoints.split(",")) as kv:

@@ -48,7 +48,7 @@ def client_of(cluster: Cluster, login: Login) -> KVStoreClient:
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_locked_out_operator_sees_the_status_and_repairs_a_user_even_in_a_pause(
+def test_cluster_secret_lets_a_locked_out_operator_repair_an_acl_user(
     flags: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Cluster(*flags, witness=True) as cluster:
@@ -75,7 +75,7 @@ def test_locked_out_operator_sees_the_status_and_repairs_a_user_even_in_a_pause(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_repair_with_tls_needs_a_certificate_and_says_so(
+def test_acl_repair_by_cluster_secret_over_tls_asks_for_a_client_certificate(
     flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = make_certificates(tmp_path)
@@ -94,7 +94,7 @@ def test_repair_with_tls_needs_a_certificate_and_says_so(
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_repair_needs_one_upgraded_node(
+def test_acl_repair_by_cluster_secret_needs_one_upgraded_node(
     flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Cluster(*flags, server_script=older_program(tmp_path, "0.9.0")) as cluster:
@@ -122,7 +122,7 @@ def test_repair_needs_one_upgraded_node(
     ],
 )
 @pytest.mark.usefixtures("flags")
-def test_wrong_file_is_refused_before_any_node_is_asked(
+def test_invalid_cluster_secret_or_acl_file_is_refused_before_any_node_is_asked(
     capsys: pytest.CaptureFixture[str], args: str, status: int, words: str
 ) -> None:
     Path("short").write_text("{}\n")

@@ -68,7 +68,7 @@ def shown(status: ClusterStatus) -> list[str]:
         (4, 5, "4 of 5 nodes tolerate 1 failure"),
     ],
 )
-def test_tolerance_text_when_nodes_are_down_then_says_what_more_may_fail(well, voters, text):
+def test_status_says_how_many_more_node_failures_are_tolerated(well, voters, text):
     """A node that is down already does not count twice."""
     assert partly_healthy(well, voters).tolerance_text == text
 
@@ -87,7 +87,9 @@ def test_tolerance_text_when_nodes_are_down_then_says_what_more_may_fail(well, v
         (2, 3, "node3", 2, ""),  # it is down: the majority does without it already
     ],
 )
-def test_risk_when_a_node_would_go_then_counts_those_left(well, voters, leaving, voters_then, text):
+def test_quorum_check_counts_the_voters_left_after_a_restart_or_removal(
+    well, voters, leaving, voters_then, text
+):
     """A restart keeps the number of voters, a removal makes it smaller."""
     assert quorum_risk(partly_healthy(well, voters), leaving, voters=voters_then) == text
 
@@ -95,7 +97,7 @@ def test_risk_when_a_node_would_go_then_counts_those_left(well, voters, leaving,
 # ---- Who counts ----------------------------------------------------------------------------------
 
 
-def test_status_when_two_claim_to_be_primary_then_the_higher_term_counts():
+def test_status_picks_the_higher_term_when_two_nodes_claim_to_be_primary():
     """A deposed primary may not know it yet, but nobody follows it."""
     status = status_of(
         healthy("node1", "PRIMARY", term=3),
@@ -109,7 +111,7 @@ def test_status_when_two_claim_to_be_primary_then_the_higher_term_counts():
     assert [node.lag for node in status.nodes] == [5, 0, 5]
 
 
-def test_status_when_a_node_is_of_another_cluster_then_it_does_not_count():
+def test_status_does_not_count_a_node_of_another_cluster():
     """It is neither a voter nor the primary, however high its term is."""
     foreign_node = healthy("node3", "PRIMARY", term=9, cluster_id="x")
 
@@ -121,7 +123,7 @@ def test_status_when_a_node_is_of_another_cluster_then_it_does_not_count():
     assert status.failures_tolerated == 0
 
 
-def test_status_when_a_node_of_another_cluster_is_further_then_nobody_lags():
+def test_status_ignores_the_commit_index_of_another_cluster_for_lag():
     """The indexes of two clusters have nothing to do with each other."""
     foreign_node = healthy("node3", "PRIMARY", cluster_id="x", commit_index=99, applied_index=99)
 
@@ -130,7 +132,7 @@ def test_status_when_a_node_of_another_cluster_is_further_then_nobody_lags():
     assert status.with_flaws(status.committed).flaws == ("node3 belongs to another cluster, x",)
 
 
-def test_status_when_a_node_has_just_started_then_it_does_not_follow_yet():
+def test_status_does_not_count_a_started_node_until_it_knows_the_primary():
     """It knows the term from its disk. To restart the next node now would leave too few."""
     starting = healthy("node3", knows_primary=False)
 
@@ -139,7 +141,7 @@ def test_status_when_a_node_has_just_started_then_it_does_not_follow_yet():
     assert status.tolerance_text == "2 of 3 nodes tolerate 0 failures"
 
 
-def test_status_when_a_voter_is_down_then_it_still_has_its_vote():
+def test_status_still_lists_a_down_voter_as_a_voter():
     """Without a primary nobody knows the voters."""
     assert partly_healthy(2, 3).nodes[2].voter
     assert status_of(healthy("node1"), healthy("node2")).nodes[0].voter is None
@@ -158,7 +160,7 @@ def test_status_when_a_voter_is_down_then_it_still_has_its_vote():
         (down("node3"), "node3 is not running"),
     ],
 )
-def test_verdict_when_a_node_is_unhealthy_then_is_degraded_and_yellow(third, problem):
+def test_status_is_degraded_and_yellow_when_one_node_is_unhealthy(third, problem):
     """A majority serves, but somebody has to repair something."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third).with_flaws(10)
 
@@ -169,7 +171,7 @@ def test_verdict_when_a_node_is_unhealthy_then_is_degraded_and_yellow(third, pro
     assert f"{problem}." in shown(status)
 
 
-def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_it():
+def test_status_stays_healthy_when_a_learner_is_unreachable():
     """Machines of programs come and go. A rolling restart of the voters must not wait for them."""
     trio = (healthy("node1", "PRIMARY"), healthy("node2"), healthy("node3"))
     voters = [
@@ -211,7 +213,7 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
         ),
     ],
 )
-def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
+def test_status_is_green_when_healthy_and_red_without_a_serving_primary(
     first, others, message, colour
 ):
     status = status_of(first, healthy("node2", **others), healthy("node3", **others)).with_flaws(10)
@@ -237,7 +239,7 @@ def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
         ([down("node2"), down("node3")], "Lost quorum and disaster recovery"),
     ],
 )
-def test_table_when_something_is_wrong_then_ends_with_the_section_that_helps(others, section):
+def test_status_ends_with_the_troubleshooting_section_for_the_problem(others, section):
     """It is what people see at night."""
     last = shown(status_of(healthy("node1", "PRIMARY"), *others).with_flaws(10))[-1]
 
@@ -245,7 +247,7 @@ def test_table_when_something_is_wrong_then_ends_with_the_section_that_helps(oth
     assert section in last
 
 
-def test_status_when_only_a_dead_node_is_asked_then_says_to_ask_another(capsys, nobody):
+def test_status_suggests_another_endpoint_when_the_only_one_is_dead(capsys, nobody):
     """The other nodes may be well: nobody should start a disaster recovery because of this."""
     where = ["--endpoints", nobody]
 
@@ -258,7 +260,7 @@ def test_status_when_only_a_dead_node_is_asked_then_says_to_ask_another(capsys, 
     assert "Name another node of the cluster" in captured.err
 
 
-def test_verdict_when_a_new_node_has_not_joined_then_does_not_speak_of_a_lost_majority():
+def test_status_does_not_report_a_lost_majority_for_an_unjoined_node():
     """The cluster that it is to join may be well."""
     new = healthy(
         "node4", "LEARNER", cluster_id=None, trouble="waiting to join: node1 does not answer"
@@ -273,7 +275,7 @@ def test_verdict_when_a_new_node_has_not_joined_then_does_not_speak_of_a_lost_ma
     ]
 
 
-def test_verdict_when_the_primary_has_not_heard_of_all_then_they_are_not_all_back():
+def test_status_reports_a_primary_that_has_not_reached_every_voter():
     """To take down the next machine now could cost the majority."""
     primary = healthy("node1", "PRIMARY", tolerates=0)
 
@@ -283,7 +285,7 @@ def test_verdict_when_the_primary_has_not_heard_of_all_then_they_are_not_all_bac
 
 
 @pytest.mark.parametrize("argv", [("status", "--wait"), ("failover", "--to", "node1")])
-def test_action_when_the_primary_is_briefly_unavailable_then_polls_again(
+def test_status_wait_and_failover_poll_again_while_the_primary_is_unavailable(
     argv, monkeypatch, capsys, nobody
 ):
     """It was elected just now, say. The loop of an upgrade would end half-way."""
@@ -305,7 +307,7 @@ def reporting(node_id: str, *problems: Problem, role: str = "SECONDARY") -> Node
     return healthy(node_id, role, own_problems=problems)
 
 
-def test_problems_when_nodes_report_the_same_then_are_one_and_the_worst_is_the_headline():
+def test_status_merges_equal_problems_and_puts_the_worst_in_the_headline():
     def full(name: str, since: int) -> Problem:
         return replace(Problem.of(Code.MEMORY_FULL, "it is full", name), since=since)
 
@@ -324,7 +326,7 @@ def test_problems_when_nodes_report_the_same_then_are_one_and_the_worst_is_the_h
     )
 
 
-def test_node_that_is_cut_off_does_not_lead_to_disaster_recovery():
+def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
     """It sees no majority, but there is one."""
     lost = Problem.of(Code.NO_MAJORITY, "no majority can be reached", "node3")
     gone = Problem.of(Code.NODE_DOWN, "node1 does not answer node3", "node1")
@@ -335,7 +337,7 @@ def test_node_that_is_cut_off_does_not_lead_to_disaster_recovery():
     assert [each.code for each in status.problems] == [Code.NOT_SERVING]
 
 
-def test_trouble_is_a_problem_of_its_own_only_from_a_node_without_codes():
+def test_free_text_warning_counts_as_a_problem_only_from_a_node_without_codes():
     """A newer node's ``trouble`` also has what the primary has told it."""
 
     def codes(**fields: object) -> list[str]:
@@ -370,7 +372,7 @@ def test_expired_certificate_is_not_taken_for_a_refused_login():
     assert health_summary(status).plain.startswith("Not known: ")
 
 
-def test_problem_with_a_code_of_a_newer_version_is_shown():
+def test_status_shows_an_unknown_problem_code_of_a_newer_version():
     newer = Problem("FROM_THE_FUTURE", "critical", ("node3",), "it is odd", "Wait.", "Oddities")
     third = reporting("node3", *from_json(json.loads(json.dumps(to_json([newer])))))
 
@@ -382,7 +384,7 @@ def test_problem_with_a_code_of_a_newer_version_is_shown():
 # ---- Columns and remarks -------------------------------------------------------------------------
 
 
-def test_table_when_names_and_figures_are_long_then_fits_80_columns():
+def test_status_table_fits_80_columns_with_long_names_and_numbers():
     """Long names lose their middle, because most names differ at their ends."""
     figures = {
         "host": "192.168.100.101",
@@ -412,7 +414,7 @@ def test_table_when_names_and_figures_are_long_then_fits_80_columns():
     ]
 
 
-def test_table_when_an_upgrade_is_in_progress_then_says_which_node_runs_what():
+def test_status_lists_each_nodes_version_during_an_upgrade():
     """That is no flaw: nodes are upgraded one after the other."""
     old, new = {"version": "0.1.0"}, {"version": "0.2.0"}
     nodes = healthy("node1", "PRIMARY", **new), healthy("node2", **old), healthy("node3", **old)
@@ -423,7 +425,7 @@ def test_table_when_an_upgrade_is_in_progress_then_says_which_node_runs_what():
     assert "Different versions run: 0.1.0 on node2, node3; 0.2.0 on node1." in shown(status)
 
 
-def test_table_when_config_set_holds_at_all_nodes_then_shows_the_values():
+def test_status_shows_cluster_wide_config_set_values():
     """Whoever has changed a flag in vain looks here."""
     primary = healthy("node1", "PRIMARY", config_set={"maxmemory": "2gb", "timeout": "60"})
 
@@ -434,7 +436,7 @@ def test_table_when_config_set_holds_at_all_nodes_then_shows_the_values():
     )
 
 
-def test_table_when_a_node_receives_a_snapshot_then_shows_its_progress():
+def test_status_table_shows_the_progress_of_a_snapshot_transfer():
     """This may take long, and somebody may be waiting."""
     status = partly_healthy(3, 3)
     loading = replace(status.nodes[2], installing=0.42)
@@ -442,14 +444,14 @@ def test_table_when_a_node_receives_a_snapshot_then_shows_its_progress():
     assert "loads 42%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
 
 
-def test_table_when_a_node_loads_its_state_then_shows_its_progress():
+def test_status_table_shows_the_progress_of_a_loading_node():
     status = partly_healthy(3, 3)
     loading = replace(status.nodes[2], loading=0.43)
 
     assert "loading 43%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
 
 
-def test_lags_when_a_node_is_behind_the_clusters_index_then_it_is_reported():
+def test_node_lags_only_if_it_is_behind_the_given_commit_index():
     """Later entries do not count: under load no secondary is ever fully caught up."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2", applied_index=9), voters=2)
 
@@ -458,7 +460,7 @@ def test_lags_when_a_node_is_behind_the_clusters_index_then_it_is_reported():
     assert status.with_flaws(9).flaws == ()
 
 
-def test_lags_when_the_primary_was_asked_a_moment_earlier_then_it_is_asked_again():
+def test_primary_counts_as_lagging_if_a_follower_reports_a_later_commit_index():
     """The primary is not behind itself, but the node that was asked last knows of a later entry."""
     early = {"commit_index": 9, "applied_index": 9}
     status = status_of(healthy("node1", "PRIMARY", **early), healthy("node2"))
@@ -470,7 +472,7 @@ def test_lags_when_the_primary_was_asked_a_moment_earlier_then_it_is_asked_again
 # ---- Text of others ------------------------------------------------------------------------------
 
 
-def test_table_when_nodes_send_markup_or_control_characters_then_shows_them_as_text():
+def test_status_table_escapes_markup_and_control_characters_from_nodes():
     odd = healthy("[/b]:smile:\x1b[2J", trouble="[red]\x9b\u202e\rfull")
 
     text = "\n".join(shown(status_of(healthy("node1", "PRIMARY"), odd).with_flaws(10)))
@@ -480,7 +482,7 @@ def test_table_when_nodes_send_markup_or_control_characters_then_shows_them_as_t
     assert text.replace("\n", "").isprintable()
 
 
-def test_errors_when_a_file_name_has_control_characters_then_show_them_escaped(capsys):
+def test_error_messages_escape_control_characters_in_file_names(capsys):
     assert main(["--action", "verify", "a\x1b]0;b\x07"]) == 1
     with pytest.raises(SystemExit):
         main(["--action", "verify", "a", "b\x1b"])
@@ -492,7 +494,7 @@ def test_errors_when_a_file_name_has_control_characters_then_show_them_escaped(c
 # ---- Every node's view ---------------------------------------------------------------------------
 
 
-def test_status_when_two_secondaries_miss_each_other_then_no_failure_is_tolerated():
+def test_status_tolerates_no_failure_when_two_secondaries_cannot_reach_each_other():
     """The primary reaches both. The answer has only the fields of version 0.6.0."""
     links = [{"node_id": "node1", "link": "up"}, {"node_id": "node3", "link": "timed out"}]
     second = NodeReport("node2", 6379).with_status_reply(
@@ -511,7 +513,7 @@ def test_status_when_two_secondaries_miss_each_other_then_no_failure_is_tolerate
     assert quorum_risk(status, "node3", voters=3) == ""
 
 
-def test_status_when_a_node_counts_a_removed_voter_then_its_view_is_ignored():
+def test_status_ignores_the_failure_tolerance_of_a_node_with_a_stale_membership():
     behind = healthy("node2", voters=4, tolerates=0)
 
     assert status_of(healthy("node1", "PRIMARY"), behind, healthy("node3")).failures_tolerated == 1
@@ -524,7 +526,7 @@ def test_status_when_a_node_counts_a_removed_voter_then_its_view_is_ignored():
         (healthy("node3", unready_reason="catching up"), "node3 is not ready: catching up", 1),
     ],
 )
-def test_wait_when_a_node_is_not_ready_by_its_own_account_then_goes_on(third, reason, tolerated):
+def test_status_wait_continues_while_a_node_reports_itself_unready(third, reason, tolerated):
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third)
 
     assert (status.unready_reasons(10), status.failures_tolerated) == ([reason], tolerated)

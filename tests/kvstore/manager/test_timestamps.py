@@ -43,9 +43,7 @@ def parsed(text: str) -> str:
         ("2d ago", "2026-12-21 12:00:00.500+01:00"),
     ],
 )
-def test_timestamp_when_a_person_writes_it_then_it_is_meant_in_full(
-    text: str, expected: str
-) -> None:
+def test_short_and_relative_times_parse_to_full_timestamps(text: str, expected: str) -> None:
     """What is shown can be given again."""
     assert parsed(text) == expected
     assert parsed(expected) == expected
@@ -58,6 +56,6 @@ def test_timestamp_when_a_person_writes_it_then_it_is_meant_in_full(
         *("800000d ago", "9999-12-31 23:59-23:00"),
     ],
 )
-def test_timestamp_when_it_is_invalid_then_says_how_to_write_one(text: str) -> None:
+def test_invalid_timestamp_error_describes_the_expected_format(text: str) -> None:
     with pytest.raises(ValueError, match="expected a time of today"):
         parsed(text)

@@ -64,7 +64,7 @@ def producer(server):
         yield client
 
 
-def test_connection_that_has_taken_no_job_is_refused_whole(r, node, set_full):
+def test_out_of_space_node_refuses_writes_of_a_client_that_popped_no_job(r, node, set_full):
     fill(r, node, "LPUSH", "queue")
     set_full()
     assert r.lpop("none") is None
@@ -95,7 +95,7 @@ def test_connection_that_has_taken_no_job_is_refused_whole(r, node, set_full):
 )
 @pytest.mark.parametrize("is_taken_early", [False, True])
 @pytest.mark.slow
-def test_worker_can_note_its_job_and_put_it_back_and_no_more(
+def test_out_of_space_node_lets_a_worker_only_record_and_requeue_its_job(
     r, producer, node, set_full, take, is_taken_early
 ):
     fill(r, node, "LPUSH", "queue")
@@ -115,7 +115,7 @@ def test_worker_can_note_its_job_and_put_it_back_and_no_more(
         r.lpush("queue", JOB)
 
 
-def test_sets_use_up_a_claim_like_other_writes(r, node, set_full):
+def test_set_commands_use_up_the_out_of_space_write_allowance_of_a_pop(r, node, set_full):
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
     r.rpop("queue")
@@ -127,7 +127,7 @@ def test_sets_use_up_a_claim_like_other_writes(r, node, set_full):
         r.set("c", 1)
 
 
-def test_job_can_be_acknowledged_only_where_it_could_be_put_back(r, node, set_full):
+def test_out_of_space_node_refuses_a_job_ack_if_it_would_refuse_the_requeue(r, node, set_full):
     """Other transactions that only delete pass."""
     fill(r, node, "LPUSH", "queue")
     r.pipeline().zadd("unacked_index", {"1": 1, "2": 2}).hset(
@@ -149,7 +149,9 @@ def test_job_can_be_acknowledged_only_where_it_could_be_put_back(r, node, set_fu
 @pytest.mark.slow
 @pytest.mark.parametrize("shebang", ["", "#!lua\n"])
 @pytest.mark.parametrize("call", ["call", "pcall"])
-def test_script_that_adds_before_it_pops_is_refused_whole(r, node, set_full, shebang, call):
+def test_out_of_space_node_refuses_a_script_that_writes_before_it_pops(
+    r, node, set_full, shebang, call
+):
     """As Dramatiq's do, which notes a heartbeat first. A move, as BullMQ's first write, is no pop."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
@@ -170,7 +172,7 @@ def test_script_that_adds_before_it_pops_is_refused_whole(r, node, set_full, she
 
 
 @pytest.mark.slow
-def test_reserve_is_bounded(r, node, set_full, resource):
+def test_space_reserved_for_queue_workers_is_bounded(r, node, set_full, resource):
     r.rpush("small", *range(200))
     fill(r, node, "LPUSH", "queue")
     set_full()
@@ -185,7 +187,7 @@ def test_reserve_is_bounded(r, node, set_full, resource):
     assert abs(node.store.memory_bytes - LIMIT_BYTES - RESERVE_BYTES[resource]) < 2 * len(JOB)
 
 
-def test_reserve_admits_no_request_that_creates_more(r, node, set_full, resource):
+def test_request_larger_than_the_space_reserved_for_workers_is_refused(r, node, set_full, resource):
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
     set_full()
@@ -203,7 +205,9 @@ def test_reserve_admits_no_request_that_creates_more(r, node, set_full, resource
 
 @pytest.mark.parametrize("policy", ["volatile-lru", "volatile-ttl"])
 @pytest.mark.parametrize("count", [1, 50, pytest.param(1500, marks=pytest.mark.slow)])
-def test_cache_keys_that_cannot_make_room_let_no_producer_in(r, node, policy, count):
+def test_push_is_refused_if_evicting_all_volatile_keys_would_not_free_enough(
+    r, node, policy, count
+):
     """However many keys can be evicted at the moment of each push."""
     fill(r, node, "LPUSH", "queue")
     r.config_set("maxmemory", LIMIT_BYTES + 300 * count, "maxmemory-policy", policy)
@@ -215,7 +219,7 @@ def test_cache_keys_that_cannot_make_room_let_no_producer_in(r, node, policy, co
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(1500, marks=pytest.mark.slow)])
-def test_cache_that_can_make_room_takes_writes(r, node, count):
+def test_push_is_accepted_if_evicting_volatile_keys_can_free_enough(r, node, count):
     """Its limit is lowered, and the keys that expire first are not like the others."""
     write_lines(node.store, *(f"SET counter:{number} x EX 60" for number in range(count)))
     for number in range(200):
@@ -235,7 +239,9 @@ def test_cache_that_can_make_room_takes_writes(r, node, count):
         "for n = 1, 9 do redis.call('DEL', 'x') redis.pcall('SETRANGE', n, 9 * 2^20, 'x') end",
     ],
 )
-def test_script_that_creates_far_more_than_the_reserve_is_refused_whole(r, node, set_full, script):
+def test_out_of_space_node_refuses_a_script_that_writes_far_beyond_the_reserve(
+    r, node, set_full, script
+):
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
     set_full()
@@ -250,7 +256,7 @@ WORKER = "return redis.call('SET', 'active', redis.call('RPOP', 'queue') .. ARGV
 
 
 @pytest.mark.slow
-def test_workers_get_through_after_producers_have_reached_the_ceiling(r, node, set_full):
+def test_worker_script_still_runs_after_producer_scripts_hit_the_hard_limit(r, node, set_full):
     """A script that begins with a deletion passes admission, as in Redis."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
@@ -265,7 +271,7 @@ def test_workers_get_through_after_producers_have_reached_the_ceiling(r, node, s
 
 
 @pytest.mark.slow
-def test_workers_get_through_after_one_request_has_gone_beyond_the_ceiling(r, node, set_full):
+def test_workers_still_run_after_one_request_overshoots_the_hard_limit(r, node, set_full):
     pytest.importorskip("lupa")
     r.lpush("queue", *[JOB] * 1000)
     set_full()
@@ -276,7 +282,7 @@ def test_workers_get_through_after_one_request_has_gone_beyond_the_ceiling(r, no
 
 
 @pytest.mark.slow
-def test_script_that_deletes_first_does_not_pass_the_guard_against_two_clusters(r, server):
+def test_script_that_deletes_first_is_still_refused_during_a_split_brain_alarm(r, server):
     pytest.importorskip("lupa")
     server.service.health.set_alarm(Code.TWO_CLUSTERS, "there are two clusters")
 
@@ -285,7 +291,7 @@ def test_script_that_deletes_first_does_not_pass_the_guard_against_two_clusters(
     assert not r.exists("k")
 
 
-def test_memory_check_when_a_worker_frees_memory_meanwhile_then_finds_room(r, node, server):
+def test_out_of_memory_check_handles_memory_freed_concurrently(r, node, server):
     """The check runs on the cron's thread too, where an exception ends the process."""
     fill(r, node, "LPUSH", "queue")
     r.lpush("queue", JOB)
@@ -303,7 +309,9 @@ def test_memory_check_when_a_worker_frees_memory_meanwhile_then_finds_room(r, no
 
 
 @pytest.mark.parametrize("has_pop_in_pipeline", [False, True])
-def test_pipeline_after_a_pop_gets_two_writes(r, node, set_full, has_pop_in_pipeline):
+def test_out_of_space_node_allows_a_pipeline_two_writes_after_a_pop(
+    r, node, set_full, has_pop_in_pipeline
+):
     r.rpush("jobs", "small")
     fill(r, node, "LPUSH", "queue")
     set_full()

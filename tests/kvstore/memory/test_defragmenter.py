@@ -40,7 +40,7 @@ def list_flushed(flush):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_steps_between_any_writes_change_no_reply_no_hash_and_no_save(monkeypatch, is_sharded):
+def test_defragmentation_between_writes_changes_no_reply_or_saved_data(monkeypatch, is_sharded):
     monkeypatch.setattr(blocks, "_MOVED_BLOCKS", 2)
     if is_sharded:
         monkeypatch.setattr(key_table, "UNSHARDED_KEYS_MAX", 3)
@@ -65,7 +65,7 @@ def test_steps_between_any_writes_change_no_reply_no_hash_and_no_save(monkeypatc
             assert [*stores[0].keys] == [*stores[1].keys], "KEYS has the same order"
 
 
-def test_memory_purge_moves_every_kind_of_object_and_keeps_names_shared(server, node):
+def test_memory_purge_reallocates_every_kind_of_object_and_keeps_key_names_shared(server, node):
     agree_on(node.store, PROGRAM.level)
     keys = node.store.keys
 
@@ -133,21 +133,23 @@ def process(monkeypatch):
         pytest.param([(1.2, 1), (1.0, 1), (1.2, 1)], 2, id="a second spike"),
     ],
 )
-def test_run_is_due_when_a_full_node_would_be_near_its_bound(process, ticks, runs_count):
+def test_defragmentation_starts_when_rss_is_too_high_for_the_amount_of_data(
+    process, ticks, runs_count
+):
     for size, data_share in ticks:
         process.tick(size, data_share)
 
     assert process.runs_count == runs_count
 
 
-def test_what_a_run_has_not_freed_is_a_problem_while_it_lasts(process):
+def test_high_rss_after_defragmentation_is_reported_while_it_lasts(process):
     assert not process.tick(1.3)
     assert "208 MiB, or 1.30 times --max-memory" in process.tick(1.3)
     assert not process.tick(1.24)
     assert not [process.tick(2, limit_bytes=16 * MIB) for _ in range(2)][-1], "it covers only data"
 
 
-def test_pools_are_held_only_while_the_process_needs_that(process):
+def test_defragmenter_holds_free_allocator_pools_only_while_rss_is_high(process):
     process.pools_count = 20
     process.tick(1.1)
     assert process.held_count == 0
@@ -184,7 +186,7 @@ print(*(size - began for size in sizes))
 
 @pytest.mark.slow
 @pytest.mark.skipif(not free_pools.IS_SUPPORTED, reason="it needs Linux, with pages of 4 KiB")
-def test_unused_pools_of_pinned_arenas_are_returned_and_can_be_used_again():
+def test_free_pools_of_pinned_arenas_are_returned_to_the_os_and_stay_usable():
     root = Path(__file__).resolve().parents[3]
     output = subprocess.check_output([sys.executable, "-c", PINNED_ARENAS], cwd=root)
 
@@ -195,7 +197,7 @@ def test_unused_pools_of_pinned_arenas_are_returned_and_can_be_used_again():
 
 
 @pytest.mark.parametrize(("limit_mib", "can_wait"), [(0, True), (57, True), (160, False)])
-def test_run_hurries_only_under_a_limit_that_bounds_the_process(limit_mib, can_wait):
+def test_defragmentation_is_urgent_only_if_maxmemory_also_bounds_rss(limit_mib, can_wait):
     machine = Mock(clock=SteppedClock(), is_loading=True)
     defragmenter = Defragmenter(machine, Mock(), lambda: 200 * MIB)
     defragmenter._limit_bytes = limit_mib * MIB

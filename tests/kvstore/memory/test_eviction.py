@@ -44,7 +44,7 @@ def evicted(store: KeyValueStore, evictor: Evictor, count: int) -> set[int]:
     return set(range(KEYS)) - left
 
 
-def test_lru_when_old_keys_are_read_then_others_go() -> None:
+def test_lru_eviction_spares_old_keys_that_were_read_recently() -> None:
     """The last use counts, be it a read or a write."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
@@ -58,7 +58,7 @@ def test_lru_when_old_keys_are_read_then_others_go() -> None:
     assert len([number for number in gone if number < 500]) > 200
 
 
-def test_keys_that_are_read_when_most_earlier_ones_are_gone_then_others_go() -> None:
+def test_lru_eviction_spares_recently_read_keys_after_a_flush_and_refill() -> None:
     """The evictor knows the old keys, but not yet the new ones."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
@@ -75,7 +75,7 @@ def test_keys_that_are_read_when_most_earlier_ones_are_gone_then_others_go() -> 
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
-def test_keys_when_far_more_memory_is_wanted_then_each_is_evicted_once(
+def test_eviction_of_all_keys_chooses_each_key_once(
     policy: MemoryPolicy,
 ) -> None:
     store = filled("PX", "100000")
@@ -85,7 +85,7 @@ def test_keys_when_far_more_memory_is_wanted_then_each_is_evicted_once(
     assert sorted(gone) == sorted(store.keys)
 
 
-def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
+def test_lfu_eviction_spares_frequently_read_keys() -> None:
     """Several reads keep a key longer than one that came later."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lfu")
@@ -97,7 +97,7 @@ def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lfu"])
-def test_keys_worth_keeping_when_others_come_and_go_then_stay(policy: MemoryPolicy) -> None:
+def test_eviction_spares_hot_or_long_lived_keys_under_churn(policy: MemoryPolicy) -> None:
     """The others are newer than every key that was there when eviction began."""
     store = filled("PX", "1000")
     evictor = evictor_of(store, policy)
@@ -113,7 +113,7 @@ def test_keys_worth_keeping_when_others_come_and_go_then_stay(policy: MemoryPoli
     assert sum(b"%d" % number in store.keys for number in range(500)) >= 498
 
 
-def test_chosen_key_when_its_entry_is_lost_then_can_be_chosen_again() -> None:
+def test_key_can_be_chosen_for_eviction_again_if_the_log_entry_is_lost() -> None:
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
 
@@ -122,7 +122,7 @@ def test_chosen_key_when_its_entry_is_lost_then_can_be_chosen_again() -> None:
 
 
 @pytest.mark.parametrize("line", ["DEL 7", "FLUSHDB", "FLUSHALL"])
-def test_lfu_when_a_key_is_deleted_then_its_name_starts_afresh(line: str) -> None:
+def test_lfu_counter_resets_when_a_key_is_deleted(line: str) -> None:
     store = filled()
     evictor_of(store, "allkeys-lfu")
     store.context.local.key_access.record(0, [b"7"] * 100)
@@ -132,7 +132,7 @@ def test_lfu_when_a_key_is_deleted_then_its_name_starts_afresh(line: str) -> Non
     assert read_one(store, [b"OBJECT", b"FREQ", b"7"], NOW) == 5
 
 
-def test_ttl_when_keys_expire_then_those_that_expire_first_go() -> None:
+def test_volatile_ttl_evicts_the_keys_that_expire_first() -> None:
     store = filled()
     write_lines(store, *(f"PEXPIRE {number} {10**6 - number}" for number in range(500)))
 
@@ -143,7 +143,7 @@ def test_ttl_when_keys_expire_then_those_that_expire_first_go() -> None:
 
 
 @pytest.mark.parametrize("policy", ["volatile-lru", "volatile-lfu", "volatile-random"])
-def test_volatile_when_few_keys_expire_then_no_other_goes(policy: MemoryPolicy) -> None:
+def test_volatile_policies_never_evict_keys_without_a_ttl(policy: MemoryPolicy) -> None:
     """If they are not enough, less is freed."""
     store = filled()
     write_lines(store, "PEXPIRE 7 100000", "PEXPIRE 8 100000")
@@ -151,7 +151,7 @@ def test_volatile_when_few_keys_expire_then_no_other_goes(policy: MemoryPolicy) 
     assert evicted(store, evictor_of(store, policy), 5) == {7, 8}
 
 
-def test_random_when_several_databases_have_keys_then_all_lose_some() -> None:
+def test_allkeys_random_evicts_from_every_database() -> None:
     store = filled()
     write_lines(store, *(f"IN 5 SET {number} v" for number in range(KEYS)))
 
@@ -162,7 +162,7 @@ def test_random_when_several_databases_have_keys_then_all_lose_some() -> None:
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-ttl"])
-def test_keys_that_have_expired_go_before_those_that_live(policy: MemoryPolicy) -> None:
+def test_eviction_takes_expired_keys_before_live_ones(policy: MemoryPolicy) -> None:
     store = filled("PX", "1000")
     write_lines(store, *(f"PEXPIRE {number} 2000" for number in range(500)))
     write(store, b"PURGE", stamp_ms=NOW + 1000)
@@ -173,7 +173,7 @@ def test_keys_that_have_expired_go_before_those_that_live(policy: MemoryPolicy) 
     assert len([key for key in store.keys if int(key) < 500]) > 480
 
 
-def test_evict_when_the_key_has_changed_since_then_it_stays() -> None:
+def test_eviction_skips_a_key_that_was_rewritten_after_being_chosen() -> None:
     """The client that wrote the key after it was chosen got an acknowledgement."""
     store = filled()
     ((_, argv),) = evictor_of(store, "allkeys-lru").choose(store.databases, 1)
@@ -187,7 +187,7 @@ def test_evict_when_the_key_has_changed_since_then_it_stays() -> None:
 
 
 @pytest.mark.slow
-def test_cache_when_clients_write_on_then_the_data_stays_at_its_limit(
+def test_eviction_keeps_data_near_maxmemory_under_continuous_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
     """No write is refused, on the fast path or any other, and frequently read keys stay."""
@@ -208,7 +208,7 @@ def test_cache_when_clients_write_on_then_the_data_stays_at_its_limit(
         assert client.info("stats")["evicted_keys"] > 3000
 
 
-def test_cache_when_other_nodes_forward_much_then_the_primary_evicts_as_much(
+def test_primary_evicts_enough_for_the_writes_that_other_nodes_forward(
     node: PromptNode, server: TCPServer
 ) -> None:
     """They evict nothing by themselves, and must not fill its memory."""
@@ -224,7 +224,7 @@ def test_cache_when_other_nodes_forward_much_then_the_primary_evicts_as_much(
     assert 250 <= len(server.service.memory.due_evictions()) <= 275, "what is done without them"
 
 
-def test_cache_when_nothing_may_go_then_writes_are_refused(
+def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
     node: PromptNode, server: TCPServer
 ) -> None:
     """A key can be evicted as soon as it has an expiry."""
@@ -241,7 +241,9 @@ def test_cache_when_nothing_may_go_then_writes_are_refused(
         assert client.keys() == ["b"]
 
 
-def test_keys_that_have_expired_free_memory_for_writes(node: PromptNode, server: TCPServer) -> None:
+def test_expired_keys_free_memory_for_writes_without_an_eviction_policy(
+    node: PromptNode, server: TCPServer
+) -> None:
     """Without an eviction policy too. All of them are deleted in one go, by entries that are short."""
     agree_on(node.store, PROGRAM.level)
     names = [b"%d" % number for number in range(1700)]
@@ -260,7 +262,7 @@ def test_keys_that_have_expired_free_memory_for_writes(node: PromptNode, server:
         assert client.keys() == ["a"]
 
 
-def test_cache_when_some_key_has_just_expired_keeps_its_limit(
+def test_one_small_expired_key_does_not_let_writes_exceed_maxmemory(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Where clients use expiries, there always is such a key. It frees only its own size."""
@@ -275,7 +277,7 @@ def test_cache_when_some_key_has_just_expired_keeps_its_limit(
             client.set("a", "1")
 
 
-def test_cache_when_its_limit_falls_then_is_soon_below_it(
+def test_lowering_maxmemory_evicts_down_to_the_limit_without_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
     """However little is written meanwhile."""
@@ -291,7 +293,7 @@ def test_cache_when_its_limit_falls_then_is_soon_below_it(
     assert node.store.memory_bytes < 1_000_000
 
 
-def test_cache_when_all_keys_move_elsewhere_then_evicts_none(
+def test_no_key_is_evicted_while_a_migration_has_stopped_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
     """The log refuses that, so a primary that retried until memory is free would fill the disk."""
@@ -309,7 +311,7 @@ def test_cache_when_all_keys_move_elsewhere_then_evicts_none(
     assert b"EVICT" not in proposed
 
 
-def test_expired_keys_while_writes_are_paused_then_they_stay(
+def test_expired_keys_are_not_purged_during_client_pause_write(
     node: PromptNode, server: TCPServer
 ) -> None:
     """As in Redis, so that a replica can catch up."""

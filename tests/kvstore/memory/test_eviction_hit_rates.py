@@ -133,7 +133,9 @@ def hit_percent(cache: Cache | RedisModel, load: str) -> float:
 @pytest.mark.parametrize(
     "policy", ["allkeys-lru", "volatile-lfu", "allkeys-random", "volatile-ttl"]
 )
-def test_hit_rate_is_within_two_points_of_redis(policy: MemoryPolicy, load: str) -> None:
+def test_eviction_hit_rate_is_within_two_percentage_points_of_redis(
+    policy: MemoryPolicy, load: str
+) -> None:
     """With as little memory for the accesses as a cache of the smallest keys has."""
     cache = Cache(policy, KEYS_HELD)
     cache.accesses.bytes_max = 45 * KEYS_HELD

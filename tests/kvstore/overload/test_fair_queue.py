@@ -45,7 +45,7 @@ def node():
 
 
 @pytest.mark.parametrize("cost_s", [QUANTUM_S / 10, QUANTUM_S, 100 * QUANTUM_S])
-def test_newcomer_goes_ahead_of_clients_that_have_been_served(node, cost_s):
+def test_fair_queue_puts_a_new_client_ahead_of_clients_already_served(node, cost_s):
     node.saturate(200, cost_s)
     for _ in range(100):
         node.send(node.finish(), cost_s)
@@ -68,7 +68,7 @@ def test_flood_of_new_connections_starves_nobody(node):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_clients_get_equal_time_whatever_their_requests_cost_and_the_depth_holds(node, seed):
+def test_fair_queue_gives_clients_equal_time_whatever_their_requests_cost(node, seed):
     rng = random.Random(seed)
     costs_s = {Flow(): rng.uniform(0.3, 1) * QUANTUM_S for _ in range(20)}
     served_s = Counter()
@@ -85,7 +85,7 @@ def test_clients_get_equal_time_whatever_their_requests_cost_and_the_depth_holds
     assert min(served_s.values()) > 0.85 * max(served_s.values())
 
 
-def test_client_whose_estimate_was_too_high_is_charged_what_its_turn_took(node):
+def test_fair_queue_charges_the_actual_time_when_its_estimate_was_too_high(node):
     flow = node.send(Flow(), 10 * QUANTUM_S)
 
     node.finish(took_s=QUANTUM_S)
@@ -93,7 +93,7 @@ def test_client_whose_estimate_was_too_high_is_charged_what_its_turn_took(node):
     assert flow.finish_s == pytest.approx(QUANTUM_S)
 
 
-def test_cost_of_a_slow_read_fades_in_turns_that_do_not_measure_reads(node):
+def test_fair_queue_cost_estimate_of_a_slow_read_decays_over_later_turns(node):
     flow = Flow()
     flow.read_s = 1.0
 
@@ -104,7 +104,7 @@ def test_cost_of_a_slow_read_fades_in_turns_that_do_not_measure_reads(node):
     assert flow.read_s < QUANTUM_S / 100
 
 
-def test_client_that_was_idle_has_saved_no_credit(node):
+def test_fair_queue_gives_an_idle_client_no_saved_credit(node):
     idle = node.send(Flow())
     node.finish()
     node.saturate()
@@ -117,14 +117,14 @@ def test_client_that_was_idle_has_saved_no_credit(node):
     assert order.count(idle) <= 4
 
 
-def test_few_threads_run_at_once_however_cheap_their_requests_seem(node):
+def test_fair_queue_limits_concurrent_threads_even_for_cheap_requests(node):
     for _ in range(200):
         node.send(Flow(), 1e-6, is_on_thread=True)
 
     assert len(node.running) == int(DEPTH * QUANTUM_S / fair_queue.THREAD_S)
 
 
-def test_stuck_turns_expire_and_their_late_end_frees_nothing_twice(node):
+def test_fair_queue_expires_stuck_turns_without_freeing_their_slots_twice(node):
     flows = [node.send(Flow()) for _ in range(8)]
     node.clock.skip(EXPIRY_QUANTA * QUANTUM_S / 2)
     node.loop.iterate()
@@ -139,7 +139,7 @@ def test_stuck_turns_expire_and_their_late_end_frees_nothing_twice(node):
 
 
 @pytest.mark.parametrize("cause", ["no primary", "stop"])
-def test_nobody_waits_when_the_node_can_only_refuse(node, cause):
+def test_fair_queue_releases_all_waiters_on_shutdown_or_without_a_primary(node, cause):
     node.saturate()
 
     if cause == "stop":
@@ -152,7 +152,7 @@ def test_nobody_waits_when_the_node_can_only_refuse(node, cause):
     assert (len(node.running), node.queue.waiting_count) == (9, 0)
 
 
-def test_quantum_is_short_only_while_another_client_is_active(node):
+def test_fair_queue_time_slice_is_short_only_while_another_client_is_active(node):
     queue, pipeline, other = node.queue, Flow(), Flow()
     queue.record_served(pipeline)
     assert queue.quantum_for(pipeline) == fair_queue.LONE_QUANTUM_S
@@ -170,7 +170,7 @@ def test_quantum_is_short_only_while_another_client_is_active(node):
     assert queue.quantum_for(pipeline) == QUANTUM_S
 
 
-def test_distant_nodes_have_more_work_in_flight(node):
+def test_fair_queue_allows_more_work_in_flight_at_high_latency(node):
     node.queue.set_latency(0.2)
 
     for _ in range(16):

@@ -83,7 +83,7 @@ def read_places(client, step, count):
         ),
     ],
 )
-def test_single_request_goes_ahead_and_pipelines_keep_their_order(
+def test_single_request_overtakes_other_clients_pipelines_without_reordering_them(
     cluster, short_quantum, role, burst, single
 ):
     primary = cluster.settle()
@@ -102,7 +102,7 @@ def test_single_request_goes_ahead_and_pipelines_keep_their_order(
     assert (queue_of(node).waiting_count, queue_of(node)._in_flight) == (0, {})
 
 
-def test_lone_pipeline_is_one_proposal(cluster):
+def test_pipeline_of_the_only_active_client_is_one_raft_proposal(cluster):
     node = cluster.settle()
     client, proposer = node.connect(), node.server._service.proposer
     with (
@@ -114,7 +114,7 @@ def test_lone_pipeline_is_one_proposal(cluster):
     assert [len(call.args[0]) for call in propose.call_args_list] == [1000]
 
 
-def test_arguments_count_towards_the_quantum(cluster, short_quantum):
+def test_pipeline_of_commands_with_many_arguments_is_split_into_time_slices(cluster, short_quantum):
     node = cluster.settle()
     client, proposer = node.connect(), node.server._service.proposer
     node.call("DEL", "set")
@@ -133,7 +133,7 @@ def test_arguments_count_towards_the_quantum(cluster, short_quantum):
     ],
     ids=["reads first", "reads between", "alternating"],
 )
-def test_session_batch_when_it_is_cut_into_quanta_is_resumed_with_the_same_replies(
+def test_session_batch_split_into_time_slices_resumes_with_the_same_replies(
     cluster, short_quantum, lines
 ):
     first, second = (Wire(node.address[1], "SET n 0") for node in cluster.nodes[:2])
@@ -152,9 +152,7 @@ def replies_until_closed(client: Client):
         yield reply
 
 
-def test_failover_while_pipelines_wait_then_no_write_is_lost_repeated_or_reordered(
-    cluster, short_quantum
-):
+def test_failover_loses_repeats_or_reorders_no_write_of_queued_pipelines(cluster, short_quantum):
     primary = cluster.settle()
     node = next(each for each in cluster.nodes if each is not primary)
 

@@ -56,7 +56,7 @@ def limited() -> Limited:
     return Limited()
 
 
-def test_reservation_when_the_lane_is_full_then_only_the_oldest_grows(limited: Limited) -> None:
+def test_only_the_oldest_reservation_may_grow_in_a_full_request_budget(limited: Limited) -> None:
     assert limited.lane.try_reserve("a", 50)
     assert limited.lane.try_reserve("b", 50)
 
@@ -67,7 +67,7 @@ def test_reservation_when_the_lane_is_full_then_only_the_oldest_grows(limited: L
     second.result(WAIT_TIMEOUT_S)
 
 
-def test_reservation_when_others_wait_then_it_does_not_overtake_them(limited: Limited) -> None:
+def test_request_budget_reservation_does_not_overtake_earlier_waiters(limited: Limited) -> None:
     limited.lane.reserve("a", 60)
     first = limited.wait("b", 60)
 
@@ -86,7 +86,7 @@ def test_reservation_when_others_wait_then_it_does_not_overtake_them(limited: Li
         (1000 * SLOW_BYTES_PER_S, False, LEASE_S_MAX),
     ],
 )
-def test_reservation_when_its_lease_expires_then_others_go_on(
+def test_expired_request_budget_lease_lets_other_clients_proceed(
     limited: Limited, size_bytes: int, has_stalled: bool, lease_s: float
 ) -> None:
     limited.lane.reserve("slow", size_bytes)
@@ -99,7 +99,7 @@ def test_reservation_when_its_lease_expires_then_others_go_on(
     assert limited.lane.try_reserve("other", 100)
 
 
-def test_lease_when_its_owner_has_waited_then_that_time_does_not_count(limited: Limited) -> None:
+def test_request_budget_lease_does_not_count_time_spent_waiting(limited: Limited) -> None:
     limited.lane.reserve("a", 1)
     limited.lane.reserve("b", 1)
     limited.lane.reserve("a", 10 * SLOW_BYTES_PER_S)
@@ -113,7 +113,7 @@ def test_lease_when_its_owner_has_waited_then_that_time_does_not_count(limited: 
     assert "b" in limited.lane
 
 
-def test_long_value_when_it_is_in_flight_then_other_requests_do_not_wait(limited: Limited) -> None:
+def test_large_value_in_flight_does_not_block_small_requests(limited: Limited) -> None:
     long = limited.budget.lane("a", LONG_VALUE_BYTES + 1)
     long.reserve("a", LONG_VALUE_BYTES)
 
@@ -121,7 +121,7 @@ def test_long_value_when_it_is_in_flight_then_other_requests_do_not_wait(limited
     assert limited.budget.lane("a", 10) is long, "for its next argument"
 
 
-def test_limit_when_it_is_removed_then_nobody_waits(limited: Limited) -> None:
+def test_removing_the_request_budget_limit_wakes_all_waiters(limited: Limited) -> None:
     limited.lane.reserve("a", 100)
     waiting = limited.wait("b", 1)
 
@@ -130,7 +130,7 @@ def test_limit_when_it_is_removed_then_nobody_waits(limited: Limited) -> None:
     waiting.result(WAIT_TIMEOUT_S)
 
 
-def test_long_reply_is_built_only_when_earlier_ones_are_sent(limited: Limited) -> None:
+def test_long_reply_is_built_only_after_earlier_long_replies_are_sent(limited: Limited) -> None:
     budget, reply = limited.budget, ChunkedBytes([bytes(60)])
     budget.build_reply("a", lambda: reply)
 
@@ -141,7 +141,7 @@ def test_long_reply_is_built_only_when_earlier_ones_are_sent(limited: Limited) -
     assert second.result(WAIT_TIMEOUT_S) is reply
 
 
-def test_request_of_several_reads_when_the_lane_is_full_waits_alone(
+def test_large_request_waits_for_the_memory_budget_without_blocking_small_ones(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -161,7 +161,7 @@ def test_request_of_several_reads_when_the_lane_is_full_waits_alone(
 
 
 @pytest.mark.slow
-def test_long_list_when_the_lane_of_replies_is_full_waits(
+def test_large_lrange_waits_while_the_reply_memory_budget_is_full(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)

@@ -28,24 +28,24 @@ class Node:
 
 
 @pytest.mark.parametrize("load", [{"waiting": 6}, {"loop_share": 0.95}])
-def test_lasting_queue_names_the_costly_client_and_not_the_many_cheap_ones(load):
+def test_saturation_warning_names_the_costly_client_and_not_the_many_cheap_ones(load):
     node = Node(BATCH + WEB)
 
     assert not any(node.run(WINDOW_S * 0.5, **load))
     assert node.run(WINDOW_S * 0.2, **load)[-1].endswith("ZADD from 10.0.0.5 named import (98%)")
 
 
-def test_equal_clients_are_named_by_their_command():
+def test_saturation_warning_names_the_command_when_clients_are_equally_costly():
     assert Node(WEB).run(WINDOW_S, loop_share=1)[-1].endswith("GET from many clients (100%)")
 
 
-def test_clients_without_a_command_yet_are_named_as_new_connections():
+def test_saturation_warning_calls_clients_without_a_command_new_connections():
     node = Node([Work("10.0.0.5", "", 0.00003)])
 
     assert node.run(WINDOW_S, loop_share=1)[-1].endswith("is new connections from 10.0.0.5 (100%)")
 
 
-def test_problem_outlasts_a_short_break_and_ends_after_a_long_one():
+def test_saturation_warning_outlasts_a_short_lull_but_not_a_long_one():
     node = Node(BATCH)
     node.run(WINDOW_S, waiting=6)
 
@@ -53,12 +53,12 @@ def test_problem_outlasts_a_short_break_and_ends_after_a_long_one():
     assert not node.run(WINDOW_S * 0.4)[-1]
 
 
-def test_bursts_and_a_loop_with_room_are_no_problem():
+def test_short_bursts_and_moderate_load_raise_no_saturation_warning():
     node = Node(BATCH)
 
     for _ in range(20):
         assert not any(node.run(1, waiting=6) + node.run(1, loop_share=0.8))
 
 
-def test_frozen_process_is_not_saturated():
+def test_frozen_process_is_not_reported_as_saturated():
     assert not any(Node(BATCH).run(60, loop_share=1, tick_s=60))

@@ -68,7 +68,7 @@ def _reply(sock: socket.socket, request: bytes) -> bytes:
 
 
 @pytest.mark.slow
-def test_burst_is_served_before_its_threads_start_and_then_each_connection_has_one(
+def test_burst_of_connections_is_served_before_their_threads_start(
     server: TCPServer, burst: Burst, may_start: threading.Event
 ) -> None:
     socks, starter = burst(50), server._client_threads.starter
@@ -99,7 +99,7 @@ def test_threads_that_have_yet_to_start_count_toward_the_task_limit(
     may_start.set()
 
 
-def test_threads_with_work_start_first(may_start: threading.Event) -> None:
+def test_client_threads_with_pending_work_start_first(may_start: threading.Event) -> None:
     starter, started = ThreadStarter(), list[int]()
     starts = [partial(started.append, number) for number in range(5)]
     starter.activate()
@@ -113,7 +113,7 @@ def test_threads_with_work_start_first(may_start: threading.Event) -> None:
     eventually(lambda: started == [3, 2, 0, 4], "the threads start")
 
 
-def test_deferred_thread_waits_while_the_system_has_none_and_new_ones_are_refused(
+def test_thread_exhaustion_delays_queued_client_threads_and_refuses_new_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def fail(thread: threading.Thread) -> None:

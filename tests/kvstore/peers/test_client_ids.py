@@ -46,7 +46,7 @@ def is_growing(found: list[int]) -> bool:
 # ---- Ids -----------------------------------------------------------------------------------------
 
 
-def test_ids_when_thousands_connect_at_once_then_grow() -> None:
+def test_client_ids_increase_when_thousands_connect_at_once() -> None:
     ids = Machine().start(7)
 
     found = [ids.next() for _ in range(5000)]
@@ -55,7 +55,7 @@ def test_ids_when_thousands_connect_at_once_then_grow() -> None:
     assert {each % NODE_NUMBERS_MAX for each in found} == {7}
 
 
-def test_id_then_its_node_recognizes_it_by_the_node_number() -> None:
+def test_node_recognizes_its_own_client_ids_by_the_node_number() -> None:
     mine, others, nobody = Machine().start(7), Machine().start(8), Machine().start(None)
 
     assert mine.is_own(mine.next())
@@ -63,7 +63,7 @@ def test_id_then_its_node_recognizes_it_by_the_node_number() -> None:
     assert not nobody.is_own(nobody.next())
 
 
-def test_ids_when_the_clock_is_set_back_then_grow() -> None:
+def test_client_ids_increase_when_the_clock_is_set_back() -> None:
     machine = Machine()
     ids = machine.start(0)
     found = [ids.next()]
@@ -74,7 +74,7 @@ def test_ids_when_the_clock_is_set_back_then_grow() -> None:
     assert is_growing([*found, ids.next()])
 
 
-def test_ids_when_the_node_was_restarted_and_its_clock_set_back_then_go_on() -> None:
+def test_client_ids_increase_across_a_restart_with_the_clock_set_back() -> None:
     """The log's last timestamp shows that it is later."""
     machine = Machine()
     before = machine.start(3).next()
@@ -84,7 +84,7 @@ def test_ids_when_the_node_was_restarted_and_its_clock_set_back_then_go_on() -> 
     assert before < machine.start(3, last_stamp_ms=NOW_MS + 1).next()
 
 
-def test_ids_of_numbered_nodes_when_given_at_the_same_time_then_differ() -> None:
+def test_client_ids_issued_at_the_same_time_differ_between_nodes() -> None:
     machine = Machine()
     nodes = [machine.start(node_number) for node_number in range(NODE_NUMBERS_MAX)]
 
@@ -93,11 +93,11 @@ def test_ids_of_numbered_nodes_when_given_at_the_same_time_then_differ() -> None
     assert len({*found}) == len(found)
 
 
-def test_ids_until_2109_fit_into_the_numbers_of_javascript() -> None:
+def test_client_ids_fit_into_javascript_numbers_until_2109() -> None:
     assert Machine(YEAR_2109_MS).start(NODE_NUMBERS_MAX - 1).next() <= JAVASCRIPT_MAX
 
 
-def test_ids_without_a_node_number_then_are_apart_and_smaller_than_later_ones() -> None:
+def test_client_ids_without_a_node_number_are_distinct_and_below_regular_ids() -> None:
     """Newcomers count from numbers of their own, and so does a node that does not know the time."""
     machine = Machine()
     nodes = [machine.start(None), machine.start(None), machine.start(5, is_sure=False)]
@@ -112,7 +112,7 @@ def test_ids_without_a_node_number_then_are_apart_and_smaller_than_later_ones() 
 # ---- Node numbers --------------------------------------------------------------------------------
 
 
-def test_node_number_when_others_leave_and_come_then_stays() -> None:
+def test_member_keeps_its_node_number_when_others_leave_and_join() -> None:
     first = assign_node_numbers({}, {"a", "b", "c"})
 
     second = assign_node_numbers(first, {"b", "c", "d"})
@@ -121,7 +121,7 @@ def test_node_number_when_others_leave_and_come_then_stays() -> None:
     assert second == {**first, "d": 3}
 
 
-def test_node_number_when_all_are_taken_then_is_that_of_the_member_that_left_first() -> None:
+def test_exhausted_node_numbers_are_reused_in_the_order_their_members_left() -> None:
     names = [f"{number:03}" for number in range(NODE_NUMBERS_MAX)]
     numbers = assign_node_numbers({}, {*names})
 
@@ -132,7 +132,7 @@ def test_node_number_when_all_are_taken_then_is_that_of_the_member_that_left_fir
     assert sorted(numbers.values()) == [*range(NODE_NUMBERS_MAX)]
 
 
-def test_node_numbers_when_there_are_more_members_then_some_have_none() -> None:
+def test_members_beyond_the_maximum_get_no_node_number() -> None:
     members = {f"{number:03}" for number in range(NODE_NUMBERS_MAX + 2)}
 
     numbers = assign_node_numbers({}, members)
@@ -145,7 +145,7 @@ def test_node_numbers_when_there_are_more_members_then_some_have_none() -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_node_numbers_when_all_members_know_them_then_are_assigned_once(
+def test_node_numbers_are_assigned_once_after_all_members_support_them(
     node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     membership = Membership((Member("m", "node1", "h", 1, 2, voter=True),))
@@ -160,7 +160,7 @@ def test_node_numbers_when_all_members_know_them_then_are_assigned_once(
     assert not due_node_numbers_entry(node, node.store)
 
 
-def test_client_when_its_node_has_a_number_then_gets_a_later_id(
+def test_client_ids_carry_the_node_number_once_it_is_assigned(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, NODE_NUMBERS_LEVEL)

@@ -109,7 +109,9 @@ def _count(service: Any, args: Argv) -> Argv:
     return [b"%d" % (args[0] == service.name.encode())]
 
 
-def test_query_then_each_node_answers_for_itself(wire: Wire, question: type[ClusterQuery]) -> None:
+def test_cluster_query_collects_one_answer_from_each_node(
+    wire: Wire, question: type[ClusterQuery]
+) -> None:
     answers = wire.nodes["node2"].query_all(question("NAME", _name), b"word")
 
     assert answers.found[0] == [b"node2", b"word"]
@@ -117,7 +119,7 @@ def test_query_then_each_node_answers_for_itself(wire: Wire, question: type[Clus
     assert answers.missing == []
 
 
-def test_answer_of_the_caller_then_the_own_node_is_not_asked(
+def test_cluster_query_skips_the_local_node_if_the_caller_supplies_its_answer(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     answers = wire.nodes["node1"].query_all(question("NAME", _name), own=[b"mine"])
@@ -125,7 +127,7 @@ def test_answer_of_the_caller_then_the_own_node_is_not_asked(
     assert sorted(map(list, answers.found)) == [[b"mine"], [b"node2"], [b"node3"]]
 
 
-def test_long_messages_then_they_arrive_complete_in_chunks(
+def test_long_cluster_query_messages_arrive_complete_in_chunks(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     text = bytes(range(256)) * (CHUNK_BYTES // 100)
@@ -136,7 +138,7 @@ def test_long_messages_then_they_arrive_complete_in_chunks(
     assert wire.queried.count("node2") > 2
 
 
-def test_node_that_hangs_then_it_is_named_and_waited_for_once(
+def test_cluster_query_reports_a_hung_node_as_missing_and_logs_one_timeout(
     wire: Wire,
     question: type[ClusterQuery],
     monkeypatch: pytest.MonkeyPatch,
@@ -157,7 +159,7 @@ def test_node_that_hangs_then_it_is_named_and_waited_for_once(
     assert wire.nodes["node1"].query_all(name).missing == []
 
 
-def test_query_that_has_timed_out_then_nothing_is_done(
+def test_timed_out_cluster_query_is_not_executed_late(
     wire: Wire, question: type[ClusterQuery], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wire.hung.add("node3")
@@ -175,7 +177,7 @@ def test_query_that_has_timed_out_then_nothing_is_done(
     assert wire.services["node3"].count == 0
 
 
-def test_what_one_node_can_do_then_the_others_do_not_matter(
+def test_cluster_query_that_one_node_can_answer_ignores_a_hung_node(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     count = question("COUNT", _count)
@@ -187,7 +189,7 @@ def test_what_one_node_can_do_then_the_others_do_not_matter(
     assert wire.nodes["node1"].query_until_found(count, b"node2") == 1
 
 
-def test_node_with_an_older_version_then_it_is_missing_and_nobody_waits(
+def test_cluster_query_reports_an_older_node_as_missing_without_asking_it(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     wire.old.add("node2")
@@ -198,13 +200,15 @@ def test_node_with_an_older_version_then_it_is_missing_and_nobody_waits(
     assert wire.queried == ["node3"]
 
 
-def test_dead_node_then_it_is_not_missed(wire: Wire, question: type[ClusterQuery]) -> None:
+def test_cluster_query_does_not_fail_because_of_a_dead_node(
+    wire: Wire, question: type[ClusterQuery]
+) -> None:
     wire.dead.add("node2")
 
     assert wire.nodes["node1"].query_until_found(question("COUNT", _count), b"node2") == 0
 
 
-def test_query_that_a_node_does_not_know_or_fails_at_then_it_is_missing(
+def test_cluster_query_reports_a_node_as_missing_if_its_handler_fails_or_is_absent(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
     def answer(service: Any, args: Argv) -> Argv:
@@ -222,7 +226,7 @@ def test_query_that_a_node_does_not_know_or_fails_at_then_it_is_missing(
     assert sorted(wire.nodes["node1"].query_all(newer).missing) == ["node2", "node3"]
 
 
-def test_error_of_the_own_node_then_no_other_is_asked(
+def test_cluster_query_that_fails_locally_is_sent_to_no_other_node(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     def refuse(service: Any, args: Argv) -> Argv:
@@ -233,7 +237,7 @@ def test_error_of_the_own_node_then_no_other_is_asked(
     assert wire.queried == []
 
 
-def test_whoever_answers_then_it_asks_nobody(
+def test_cluster_query_handler_must_not_send_queries(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two that ask each other would both wait."""
@@ -248,7 +252,7 @@ def test_whoever_answers_then_it_asks_nobody(
     assert "a query handler must not send queries" in caplog.text
 
 
-def test_many_who_ask_the_same_then_one_answer_is_for_all(
+def test_identical_queued_cluster_queries_share_one_answer(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     may_answer, busy = threading.Event(), list[str]()
@@ -272,7 +276,7 @@ def test_many_who_ask_the_same_then_one_answer_is_for_all(
     assert wire.services["node2"].count == 1
 
 
-def test_answer_that_takes_long_then_keepalives_come_before_it(
+def test_slow_cluster_query_answer_is_preceded_by_keepalives(
     wire: Wire, question: type[ClusterQuery], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A keepalive extends the wait. A busy node needs a while to list ten thousand clients."""
@@ -294,13 +298,13 @@ def test_answer_that_takes_long_then_keepalives_come_before_it(
     assert parts == [b"-1"] * 5 + [b"1"]
 
 
-def test_node_that_was_restarted_then_no_answer_to_its_former_life_counts(wire: Wire) -> None:
+def test_restarted_node_does_not_reuse_its_cluster_query_numbers(wire: Wire) -> None:
     former, present = (next(wire._make("node1")._numbers) for _ in range(2))
 
     assert abs(former - present) > 1000
 
 
-def test_query_that_nobody_can_read_then_the_next_one_is_answered(
+def test_malformed_cluster_query_does_not_block_the_next_one(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     piece = cluster_query._Chunk("node1", b"0", wire.now_ms + 1000, 0, 1, b"no words")
@@ -309,7 +313,7 @@ def test_query_that_nobody_can_read_then_the_next_one_is_answered(
     assert wire.nodes["node1"].query_all(question("NAME", _name)).missing == []
 
 
-def test_app_message_that_this_version_can_not_read_then_it_counts_as_lost(
+def test_unreadable_peer_message_is_logged_and_dropped(
     server: TCPServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The receiving thread is essential to the node, and all nodes get the same message."""

@@ -12,7 +12,7 @@ from kvstore.peers import cluster_secret
 from kvstore.peers.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 
 
-def test_default_file_when_many_nodes_start_at_once_then_all_have_the_same(
+def test_nodes_that_start_at_once_create_the_same_default_cluster_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -25,7 +25,7 @@ def test_default_file_when_many_nodes_start_at_once_then_all_have_the_same(
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
+def test_nodes_without_a_home_directory_share_the_default_cluster_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in containers and services."""
@@ -44,7 +44,7 @@ def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
     assert nodes[0].path == nodes[1].path == tmp_path / "shared" / "s"
 
 
-def test_default_file_when_no_directory_is_shared_then_it_is_with_the_data(
+def test_default_cluster_secret_falls_back_to_the_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -54,7 +54,7 @@ def test_default_file_when_no_directory_is_shared_then_it_is_with_the_data(
 
 
 @pytest.mark.parametrize("planted", ["link", "directory", "file", "in a place for everybody"])
-def test_default_file_when_somebody_else_may_have_put_it_there_then_another_path_is_used(
+def test_default_cluster_secret_that_another_user_could_have_planted_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str
 ) -> None:
     """Everybody may write to /var/tmp, and could let root believe in a secret of theirs."""
@@ -78,7 +78,7 @@ def test_default_file_when_somebody_else_may_have_put_it_there_then_another_path
 
 
 @pytest.mark.parametrize("text", [None, "", "short\n"])
-def test_given_file_when_it_has_no_secret_then_the_error_says_how_to_make_one(
+def test_missing_or_short_cluster_secret_error_says_how_to_generate_one(
     tmp_path: Path, text: str | None
 ) -> None:
     path = tmp_path / "secret"
@@ -88,7 +88,7 @@ def test_given_file_when_it_has_no_secret_then_the_error_says_how_to_make_one(
         SecretFile(path, tmp_path)
 
 
-def test_file_when_it_changes_then_the_new_secrets_count_and_a_damage_does_not(
+def test_cluster_secret_file_is_reloaded_when_changed_but_not_when_damaged(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "secret"
@@ -103,7 +103,7 @@ def test_file_when_it_changes_then_the_new_secrets_count_and_a_damage_does_not(
     assert file.secrets() == both
 
 
-def test_file_when_another_has_the_same_time_and_size_then_its_secret_counts(
+def test_cluster_secret_change_is_detected_despite_the_same_mtime_and_size(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "secret"
@@ -115,7 +115,7 @@ def test_file_when_another_has_the_same_time_and_size_then_its_secret_counts(
     assert file.secrets()[0] == b"the other secret of all"
 
 
-def test_file_when_an_editor_has_put_a_mark_before_it_then_nodes_with_and_without_agree(
+def test_cluster_secret_files_with_and_without_a_byte_order_mark_agree(
     tmp_path: Path,
 ) -> None:
     """Versions that took the byte order mark as part of the secret still authenticate, both ways."""
@@ -131,7 +131,7 @@ def test_file_when_an_editor_has_put_a_mark_before_it_then_nodes_with_and_withou
         SecretFile(other, tmp_path)
 
 
-def test_secret_when_recorded_then_the_data_finds_it_whoever_starts_the_node(
+def test_node_finds_its_recorded_cluster_secret_whichever_user_starts_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """sudo and cron have other home directories, and that of a container may be new each time."""
@@ -161,7 +161,7 @@ def test_secret_when_recorded_then_the_data_finds_it_whoever_starts_the_node(
     assert SecretFile(None, tmp_path / "newer").secrets() == known
 
 
-def test_peer_authentication_when_required_once_then_also_after_a_crash(tmp_path: Path) -> None:
+def test_peer_authentication_stays_required_after_a_restart(tmp_path: Path) -> None:
     """The data directory of a cluster from before 0.4.0 does not want them at first."""
     rule = PeerAuthPolicy(tmp_path)
     assert not rule.is_required()

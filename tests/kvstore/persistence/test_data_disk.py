@@ -40,7 +40,7 @@ def disk(tmp_path, monkeypatch):
     return SmallDisk(tmp_path, monkeypatch)
 
 
-def test_cut_of_the_archive_is_known_after_a_restart_until_no_restore_needs_it(disk, tmp_path):
+def test_log_archive_truncation_is_remembered_across_restarts_while_it_matters(disk, tmp_path):
     disk.free_bytes = ARCHIVE_SPARE_BYTES + FILE_BYTES
 
     disk.reclaim()
@@ -54,7 +54,7 @@ def test_cut_of_the_archive_is_known_after_a_restart_until_no_restore_needs_it(d
     assert DataDisk(tmp_path, lambda measured: measured).archive_cut is None
 
 
-def test_measurement_has_the_archive_as_it_grows_and_shrinks(disk, tmp_path):
+def test_disk_measurement_tracks_the_size_of_the_log_archive(disk, tmp_path):
     disk.reclaim()
     assert disk.measure().archive_bytes == 5 * FILE_BYTES
 
@@ -65,7 +65,7 @@ def test_measurement_has_the_archive_as_it_grows_and_shrinks(disk, tmp_path):
     assert disk.measure().archive_bytes == 4 * FILE_BYTES + 1
 
 
-def test_nothing_is_deleted_for_a_copy_that_would_not_fit_anyway(disk):
+def test_no_archived_log_is_deleted_for_a_backup_that_would_not_fit_anyway(disk):
     disk.free_bytes = disk.measure().needed_bytes
 
     with (
@@ -77,7 +77,7 @@ def test_nothing_is_deleted_for_a_copy_that_would_not_fit_anyway(disk):
     assert disk.deleted_count == 0
 
 
-def test_room_is_granted_only_once(disk):
+def test_same_disk_space_is_not_granted_to_two_backups(disk):
     disk.free_bytes = disk.measure().needed_bytes
 
     with (
@@ -88,7 +88,7 @@ def test_room_is_granted_only_once(disk):
         pytest.fail("it has begun")
 
 
-def test_copy_that_is_written_does_not_count_twice(disk):
+def test_disk_space_of_a_backup_being_written_is_not_counted_twice(disk):
     disk.count_unsaved = lambda: ARCHIVE_SPARE_BYTES
     disk.free_bytes = disk.measure().wanted_bytes
 
@@ -98,7 +98,7 @@ def test_copy_that_is_written_does_not_count_twice(disk):
     assert disk.deleted_count == 4
 
 
-def test_nothing_is_deleted_because_the_state_file_nears_its_own_limit(disk, monkeypatch):
+def test_no_archived_log_is_deleted_because_of_the_file_size_rlimit(disk, monkeypatch):
     monkeypatch.setattr("kvstore.persistence.data_disk.file_size_rlimit", lambda: 10)
 
     disk.reclaim()
@@ -107,7 +107,7 @@ def test_nothing_is_deleted_because_the_state_file_nears_its_own_limit(disk, mon
     assert disk.last.archive_bytes == 0, "its space is of no use to that file"
 
 
-def test_file_system_that_reports_no_size_has_room(tmp_path, monkeypatch):
+def test_file_system_that_reports_no_size_counts_as_having_free_space(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, *[0] * 8)))
 
     assert bytes_total(tmp_path) >= bytes_free(tmp_path) > 1 << 40

@@ -33,12 +33,12 @@ def disk(free, total=8000, log=64, log_max=64, state=100, unsaved=0, granted=0, 
         pytest.param(disk(20, archive=100), 0, 100, id="a full disk"),
     ],
 )
-def test_how_much_of_the_archive_goes(measured, copy, excess):
+def test_log_archive_shrinks_to_leave_space_for_saves_backups_and_the_log(measured, copy, excess):
     assert measured.excess_archive_bytes(copy * MIB) == excess * MIB
 
 
 @pytest.mark.parametrize("free", [90, 115, 400])
-def test_save_of_the_largest_atomic_write_leaves_room_for_other_writes(free):
+def test_largest_allowed_atomic_write_leaves_disk_space_for_other_writes(free):
     before = disk(free, unsaved=2)
 
     after = before._replace(unsaved_bytes=before.unsaved_bytes + before.rewrite_bytes_max)
@@ -47,7 +47,7 @@ def test_save_of_the_largest_atomic_write_leaves_room_for_other_writes(free):
     assert not after.is_almost_full
 
 
-def test_archive_counts_as_free_for_an_atomic_write():
+def test_log_archive_counts_as_free_disk_space_for_an_atomic_write():
     assert disk(100, archive=900).rewrite_bytes_max == disk(1000).rewrite_bytes_max
 
 
@@ -65,7 +65,7 @@ def test_archive_counts_as_free_for_an_atomic_write():
         pytest.param(disk(64, granted=50), 300, Purpose.BACKUP, 50, id="nor that of another copy"),
     ],
 )
-def test_whether_a_copy_may_begin(measured, copy, purpose, missing):
+def test_backup_or_snapshot_may_begin_only_if_it_fits_on_the_disk(measured, copy, purpose, missing):
     assert (
         measured._replace(archive_bytes=316 * MIB).missing_bytes(copy * MIB, purpose)
         == missing * MIB
@@ -85,7 +85,9 @@ def test_whether_a_copy_may_begin(measured, copy, purpose, missing):
         (disk(255, state=0), True, False, False),
     ],
 )
-def test_saves_and_compactions(measured, is_tight, has_room_to_compact, can_wait):
+def test_free_disk_space_decides_whether_saves_can_wait_and_compactions_can_run(
+    measured, is_tight, has_room_to_compact, can_wait
+):
     found = measured.is_tight, measured.has_room_to_compact, measured.can_wait
 
     assert found == (is_tight, has_room_to_compact, can_wait)
@@ -102,7 +104,7 @@ def test_overdue_save_and_one_more_entry_take_half_of_the_free_space_at_most(fre
 
 @pytest.mark.parametrize("data", [1, 50, 3000])
 @pytest.mark.parametrize("keep", [2, 8, 24])
-def test_disk_of_the_required_size_keeps_all_backups_and_the_archive(data, keep):
+def test_disk_of_the_required_size_holds_all_backups_and_the_log_archive(data, keep):
     """Even just before a compaction, when the state file is half as large again as the data."""
     total = required_disk_bytes(data * MIB, LOG_BYTES, keep, 500 * MIB) // MIB
     state = data * 3 // 2
@@ -112,7 +114,7 @@ def test_disk_of_the_required_size_keeps_all_backups_and_the_archive(data, keep)
     assert measured.excess_archive_bytes(state * MIB) == 0
 
 
-def test_chart_has_a_volume_for_its_memory_and_its_backups():
+def test_helm_chart_volume_is_large_enough_for_its_memory_and_backup_settings():
     values = (ROOT / "deploy/helm/values.yaml").read_text()
     memory, volume = (
         int(each) << 30 for each in re.findall(r"(?m)^(?:memory|  size): (\d+)Gi", values)
@@ -122,7 +124,7 @@ def test_chart_has_a_volume_for_its_memory_and_its_backups():
     assert required_disk_bytes(data_bytes_max(memory * 3 // 4), LOG_BYTES, keep) < volume
 
 
-def test_machines_of_the_production_guide_have_a_disk_for_its_settings():
+def test_production_guide_recommends_a_disk_large_enough_for_its_settings():
     text = (ROOT / "docs/PRODUCTION.md").read_text()
     settings = tomllib.loads("\n".join(re.findall(r"(?m)^(?:max-memory|backup-keep) = .*", text)))
     data_bytes = data_bytes_max(parse_size(settings["max-memory"]))

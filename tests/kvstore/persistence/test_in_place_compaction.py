@@ -81,7 +81,7 @@ def report_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("name", DELETIONS)
-def test_save_when_keys_were_deleted_then_the_file_shrinks_and_each_step_has_the_state(
+def test_state_file_shrinks_in_crash_safe_steps_on_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """No step needs more than the free space. Keys that came after the deletion stay."""
@@ -110,7 +110,7 @@ def test_save_when_keys_were_deleted_then_the_file_shrinks_and_each_step_has_the
 
 
 @pytest.mark.parametrize("free_bytes", [FREE_BYTES, 1 << 40])
-def test_flushed_database_when_its_rows_are_left_then_no_save_or_snapshot_brings_them_back(
+def test_flushed_keys_do_not_return_after_an_interrupted_in_place_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int
 ) -> None:
     """Nor does its range tombstone hide new rows, whether the disk has space by then or not."""
@@ -140,7 +140,7 @@ def test_flushed_database_when_its_rows_are_left_then_no_save_or_snapshot_brings
     assert state(load_state_from_db_file(tmp_path / "snapshot")[1]) == state(store)
 
 
-def test_file_of_an_earlier_version_when_it_is_emptied_then_a_copy_replaces_it(
+def test_emptied_state_file_of_an_older_version_is_replaced_by_a_small_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a file can't give up pages."""
@@ -159,7 +159,7 @@ def test_file_of_an_earlier_version_when_it_is_emptied_then_a_copy_replaces_it(
     assert state(load(directory)) == state(store)
 
 
-def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
+def test_unsaved_data_counts_against_the_free_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a fast client could add more than the disk can save."""
@@ -182,7 +182,7 @@ def test_free_space_when_data_is_not_saved_yet_then_its_space_is_spoken_for(
         pytest.param(lambda key: (b"COPY", b"large", key), id="copied"),
     ],
 )
-def test_batch_when_a_deletion_offsets_its_writes_then_it_ends_while_the_save_still_fits(
+def test_apply_batch_ends_while_its_save_still_fits_on_disk_despite_deletions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Callable[[bytes], tuple[bytes, ...]]
 ) -> None:
     """A save needs space for the new rows before it frees that of the old ones."""
@@ -204,7 +204,7 @@ def test_batch_when_a_deletion_offsets_its_writes_then_it_ends_while_the_save_st
 
 
 @pytest.mark.parametrize(("added", "overwritten"), [(6, 0), (3, 3)])
-def test_save_when_its_checkpoint_would_not_fit_then_it_is_rolled_back_and_a_deletion_cures_it(
+def test_save_that_would_fill_the_disk_rolls_back_and_succeeds_after_a_deletion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: int, overwritten: int
 ) -> None:
     """Committed, it would hold all the free space for ever, and the log could take no deletion."""
@@ -233,7 +233,7 @@ def test_save_when_its_checkpoint_would_not_fit_then_it_is_rolled_back_and_a_del
 
 
 @pytest.mark.parametrize("deletion", DELETIONS)
-def test_save_when_it_has_failed_then_comes_again_between_a_deletion_and_the_next_writes(
+def test_failed_save_is_retried_after_a_deletion_and_before_further_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletion: str
 ) -> None:
     """With those writes it might never fit, and the deleted keys would keep their space."""

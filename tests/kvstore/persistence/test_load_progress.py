@@ -15,7 +15,7 @@ from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import flush, write
 
 
-def test_load_reports_the_keys_after_each_batch(
+def test_state_load_reports_its_key_count_after_each_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Blocks and system keys do not count."""

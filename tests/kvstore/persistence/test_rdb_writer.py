@@ -63,7 +63,7 @@ def _records(path: Path) -> list[Record]:
         return [*read_records(data, 0, 0)]
 
 
-def test_keys_come_with_their_databases_and_expiries(
+def test_rdb_file_has_each_key_with_its_database_and_expiry(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write_lines(store, "CLOCK 5000", "SET a 1", "SET b x PX 100", f"SET c y PXAT {NOW + 9000}")
@@ -85,7 +85,7 @@ def test_keys_come_with_their_databases_and_expiries(
     ]
 
 
-def test_databases_beyond_the_first_16_have_their_own_numbers(
+def test_rdb_file_keeps_database_numbers_above_15(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write(store, b"SYSTEM", DATABASE_COUNT, b"0", b"20")
@@ -98,7 +98,9 @@ def test_databases_beyond_the_first_16_have_their_own_numbers(
     assert [each[1:5] for each in found] == [(n, b"k", b"%d" % n, 0) for n in (0, 16, 17, 19)]
 
 
-def test_values_in_blocks_come_whole(store: KeyValueStore, db: StateDb, tmp_path: Path) -> None:
+def test_values_stored_in_blocks_are_written_whole_to_the_rdb_file(
+    store: KeyValueStore, db: StateDb, tmp_path: Path
+) -> None:
     numbers = [b"%d" % number for number in range(100)]
     with small_blocks():
         write(store, b"SET", b"string", b"0123456789" * 10)
@@ -121,7 +123,7 @@ def test_values_in_blocks_come_whole(store: KeyValueStore, db: StateDb, tmp_path
     )
 
 
-def test_large_values_are_written_as_their_blocks_are_read(
+def test_rdb_writer_streams_large_values_block_by_block(
     db: StateDb, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     numbers = [b"%d" % number for number in range(1, 251)]
@@ -160,7 +162,7 @@ def test_large_values_are_written_as_their_blocks_are_read(
     assert len(shares) == len(expected) and max(shares) < 0.7, "the stream's groups come at once"
 
 
-def test_libraries_of_functions_come_first(
+def test_rdb_file_has_function_libraries_before_keys(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     codes = [b"#!lua name=a\n1", b"#!lua name=b\n2"]
@@ -174,7 +176,7 @@ def test_libraries_of_functions_come_first(
 
 
 @pytest.mark.slow
-def test_process_writes_the_file_and_leaves_nothing_else(
+def test_rdb_writer_process_leaves_no_temporary_file(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write(store, b"SET", b"a", b"1")
@@ -190,7 +192,7 @@ def test_process_writes_the_file_and_leaves_nothing_else(
 
 
 @pytest.mark.slow
-def test_file_that_can_not_be_written_exits_the_process_with_a_message(
+def test_rdb_writer_process_exits_with_a_message_if_it_cannot_write(
     store: KeyValueStore, db: StateDb, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     flush(store, db)
@@ -203,7 +205,7 @@ def test_file_that_can_not_be_written_exits_the_process_with_a_message(
 
 
 @pytest.mark.slow
-def test_process_exits_when_its_node_was_killed(tmp_path: Path) -> None:
+def test_rdb_writer_process_exits_when_its_node_is_killed(tmp_path: Path) -> None:
     """Here it would wait for ever for somebody who reads the file."""
     os.mkfifo(tmp_path / "dump.rdb.partial")
     (tmp_path / "state").touch()
@@ -226,7 +228,7 @@ def test_process_exits_when_its_node_was_killed(tmp_path: Path) -> None:
         (Dialect.VALKEY_9, b"VALKEY080", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
     ],
 )
-def test_each_dialect_keeps_field_expiry_and_changes_its_header_only_for_that(
+def test_each_rdb_dialect_uses_a_newer_header_only_for_hash_field_expiry(
     store: KeyValueStore,
     db: StateDb,
     tmp_path: Path,
@@ -245,7 +247,7 @@ def test_each_dialect_keeps_field_expiry_and_changes_its_header_only_for_that(
     assert record[3] == content
 
 
-def test_field_expiry_stays_with_its_hash_when_a_load_is_resumed(
+def test_hash_field_expiry_stays_with_its_hash_when_an_rdb_load_is_resumed(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write_lines(store, "CLOCK 5000", *(f"HSET {key} f 1" for key in "abc"), "PEXPIRE c 900")

@@ -50,7 +50,9 @@ def copied_bytes(flush: Flush) -> int:
     return sum(table.copied_bytes for table in flush.keys)
 
 
-def test_old_value_is_kept_only_until_the_flush_hands_it_out(machine: StoreMachine) -> None:
+def test_save_keeps_an_overwritten_value_only_until_its_row_is_flushed(
+    machine: StoreMachine,
+) -> None:
     store, old = machine.store, bytes(50_000)
     set_all(store, 10, old)
     flush = store.begin_flush()
@@ -63,7 +65,7 @@ def test_old_value_is_kept_only_until_the_flush_hands_it_out(machine: StoreMachi
     assert copied_bytes(flush) // len(old) == 2
 
 
-def test_row_when_a_failed_flush_has_handed_it_out_then_the_next_one_preserves_it(
+def test_save_after_a_failed_save_still_preserves_an_overwritten_value(
     machine: StoreMachine,
 ) -> None:
     store = machine.store
@@ -78,7 +80,7 @@ def test_row_when_a_failed_flush_has_handed_it_out_then_the_next_one_preserves_i
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
-def test_deleted_long_value_is_kept_only_if_it_is_unsaved(
+def test_save_keeps_a_deleted_large_value_in_memory_only_if_it_is_unsaved(
     machine: StoreMachine, is_saved: bool
 ) -> None:
     store = machine.store
@@ -93,7 +95,7 @@ def test_deleted_long_value_is_kept_only_if_it_is_unsaved(
     assert copied_bytes(flush) // 200_000 == (not is_saved)
 
 
-def test_batches_of_a_save_when_values_are_large_have_few_rows(machine: StoreMachine) -> None:
+def test_save_batches_have_few_rows_when_values_are_large(machine: StoreMachine) -> None:
     set_all(machine.store, 200, bytes(50_000))
 
     batches = coalesce_slices(machine.store.begin_flush().slices(LOCK))
@@ -101,7 +103,7 @@ def test_batches_of_a_save_when_values_are_large_have_few_rows(machine: StoreMac
     assert max(len(batch.rows) for batch in batches) * 50_000 < 4 * SLICE_BYTES_MAX
 
 
-def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
+def test_log_apply_is_throttled_while_a_save_holds_too_many_old_values(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.saves.memory_bytes_max = 100_000
@@ -122,7 +124,7 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
     assert not machine.is_busy(0)
 
 
-def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
+def test_save_is_due_early_when_many_rows_are_dirty(machine: StoreMachine) -> None:
     machine.saves.memory_bytes_max = (machine.store.dirty_count + 10) * saves.DIRTY_ROW_BYTES
     disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
     host = mock.Mock(is_disk_almost_full=False)
@@ -157,7 +159,7 @@ def test_save_pauses_only_while_it_is_ahead_of_the_writes(
 
 
 @pytest.mark.slow
-def test_compaction_waits_for_that_of_another_node_unless_it_is_overdue(
+def test_compaction_waits_for_another_nodes_compaction_unless_overdue(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
@@ -181,7 +183,7 @@ def test_compaction_waits_for_that_of_another_node_unless_it_is_overdue(
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["compaction", "snapshot"])
 @pytest.mark.parametrize("situation", ["writes", "idle", "disk fills up", "memory fills up"])
-def test_copy_of_the_state_file_pauses_beside_writes_unless_the_next_save_is_urgent(
+def test_state_file_copy_yields_to_writes_unless_the_next_save_is_urgent(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
 ) -> None:
     """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""

@@ -58,7 +58,7 @@ def size_that_is_enough(text: str) -> int:
     [8, pytest.param(300, marks=pytest.mark.exhaustive)],
 )
 @simulated
-def test_nodes_go_on_making_backups_across_failovers_and_refuse_no_write(count) -> None:
+def test_backups_continue_on_small_disks_across_failovers_without_refusing_writes(count) -> None:
     cluster, made = found(12, "--backup-every=5s", count=3), set()
     keys_count = fill(cluster.primary(), 1.5)
 
@@ -82,7 +82,7 @@ def test_nodes_go_on_making_backups_across_failovers_and_refuse_no_write(count) 
 
 
 @simulated
-def test_fewer_backups_are_a_problem_whose_size_is_enough() -> None:
+def test_backups_few_warning_names_a_disk_size_that_fits_all_backups() -> None:
     (node,) = found(24, "--backup-every=5s", "--backup-keep=6", "--backup-log=no").nodes
     own = node.disk.path / "backups" / "kv-by-hand.backup"
     fill(node, 3)
@@ -99,7 +99,7 @@ def test_fewer_backups_are_a_problem_whose_size_is_enough() -> None:
 
 
 @simulated
-def test_no_backup_goes_for_writes_and_none_begins_without_room() -> None:
+def test_full_disk_stops_new_backups_without_deleting_old_ones() -> None:
     (node,) = found(32, "--backup-every=5s", "--backup-keep=6").nodes
     fill(node, 2)
     eventually(lambda: len(backups(node)) == 6, "all backups are there", 60)
@@ -112,7 +112,7 @@ def test_no_backup_goes_for_writes_and_none_begins_without_room() -> None:
 
 
 @simulated
-def test_cut_of_the_archive_is_a_problem_by_default_also_after_a_restart() -> None:
+def test_truncated_log_archive_is_reported_before_and_after_a_restart() -> None:
     (node,) = found(24, "--backup-every=30s", "--backup-keep=2").nodes
     eventually(lambda: backups(node), "the first backup is made")
     for _ in range(40):
@@ -127,7 +127,7 @@ def test_cut_of_the_archive_is_a_problem_by_default_also_after_a_restart() -> No
 
 
 @simulated
-def test_node_that_made_the_backups_formerly_keeps_no_more_than_the_others() -> None:
+def test_former_backup_node_drops_its_backups_and_log_archive_after_a_failover() -> None:
     cluster = found(1024, "--backup-every=5s", "--backup-keep=2", count=3)
     former = eventually(lambda: next(filter(backups, cluster.nodes), None), "a backup is made")
     assert cluster.run_tool("failover", former.name).status == 0
@@ -160,7 +160,7 @@ def assert_deletion_cures(node: Node, count: int) -> None:
 
 
 @simulated
-def test_ttls_for_all_keys_in_one_pipeline_leave_a_full_disk_curable() -> None:
+def test_del_still_frees_a_full_disk_after_pipelined_expire_of_all_keys() -> None:
     (node,) = found(16).nodes
     count = fill_up(node)
 
@@ -176,7 +176,7 @@ EXPIRE_ALL = "for key = 0, ARGV[1] - 1 do redis.call('EXPIRE', key, 9999) end"
 
 @pytest.mark.parametrize("way", ["SWAPDB", "pipelined SWAPDB", "MULTI", "queued MULTI", "EVAL"])
 @simulated
-def test_atomic_write_that_no_save_could_follow_is_refused(way) -> None:
+def test_atomic_write_too_large_to_save_on_the_free_disk_space_is_refused(way) -> None:
     """The disk is not full, but has less free space than data."""
     (node,) = found(16).nodes
     count = fill(node, 7)

@@ -70,7 +70,7 @@ def traced() -> Iterator[None]:
 @pytest.mark.proof
 @pytest.mark.usefixtures("traced")
 @pytest.mark.parametrize("fill", sample([long_strings, small_strings, one_list], 3))
-def test_install_when_the_node_is_full_then_it_never_has_the_data_twice(
+def test_snapshot_install_never_holds_two_copies_of_the_data_in_memory(
     tmp_path: Path, fill: Callable[[KeyValueStore], None]
 ) -> None:
     """Even if something, such as the script worker's cache, still refers to the old store."""
@@ -129,7 +129,9 @@ def passes(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.mark.parametrize("has_data", [False, True])
-def test_install_reads_each_row_once(tmp_path: Path, passes: list[object], has_data: bool) -> None:
+def test_snapshot_install_reads_each_row_once(
+    tmp_path: Path, passes: list[object], has_data: bool
+) -> None:
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     saved(tmp_path / "node", one_key) if has_data else (tmp_path / "node").mkdir()
     with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
@@ -143,7 +145,7 @@ def test_install_reads_each_row_once(tmp_path: Path, passes: list[object], has_d
         assert machine.snapshot_progress is None
 
 
-def test_restore_and_the_start_after_it_read_each_row_once(
+def test_backup_restore_and_next_startup_together_read_each_row_once(
     tmp_path: Path, passes: list[object]
 ) -> None:
     old = saved(tmp_path / "old", one_key)
@@ -196,7 +198,7 @@ def test_second_damaged_snapshot_is_refused_without_dropping_the_keys(tmp_path: 
         assert state(machine.store) == state(new)
 
 
-def test_snapshot_cures_a_node_whose_own_header_is_damaged(tmp_path: Path) -> None:
+def test_snapshot_install_repairs_a_state_file_with_a_damaged_header(tmp_path: Path) -> None:
     saved(tmp_path / "node", one_key)
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
@@ -208,7 +210,7 @@ def test_snapshot_cures_a_node_whose_own_header_is_damaged(tmp_path: Path) -> No
         assert state(machine.store) == state(db.load()[1]) == state(new)
 
 
-def test_node_that_could_not_save_installs_an_intact_snapshot(tmp_path: Path) -> None:
+def test_node_with_unsaved_writes_installs_an_intact_snapshot(tmp_path: Path) -> None:
     saved(tmp_path / "node", one_key)
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
@@ -220,7 +222,7 @@ def test_node_that_could_not_save_installs_an_intact_snapshot(tmp_path: Path) ->
         assert state(machine.store) == state(db.load()[1]) == state(new)
 
 
-def test_node_without_free_file_descriptors_goes_back_to_its_keys(tmp_path: Path) -> None:
+def test_snapshot_install_without_free_file_descriptors_keeps_the_old_keys(tmp_path: Path) -> None:
     old = saved(tmp_path / "node", one_key)
     saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
@@ -238,7 +240,9 @@ def test_node_without_free_file_descriptors_goes_back_to_its_keys(tmp_path: Path
 
 @pytest.mark.proof
 @pytest.mark.usefixtures("traced")
-def test_node_that_goes_back_to_its_keys_never_has_the_data_twice(tmp_path: Path) -> None:
+def test_rollback_from_a_damaged_snapshot_never_holds_the_data_twice_in_memory(
+    tmp_path: Path,
+) -> None:
     saved(tmp_path / "node", small_strings)
     data = sealed_after(tmp_path / "node", DAMAGE)
     with open_db(tmp_path / "node") as db:
@@ -255,7 +259,7 @@ def test_node_that_goes_back_to_its_keys_never_has_the_data_twice(tmp_path: Path
     assert tracemalloc.get_traced_memory()[1] < 1.4 * serving_bytes
 
 
-def test_load_that_runs_out_of_memory_keeps_the_store_locked_and_the_old_file(
+def test_snapshot_install_that_runs_out_of_memory_keeps_the_old_state_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node exits then. A backup that was being sent is still that of the old state."""

@@ -35,7 +35,7 @@ from tests.raft.support.raft_servers import member
 from tests.support.states import TERM, flush, open_db, snapshot, state, write, write_lines
 
 
-def test_restore_when_one_of_a_later_term_was_interrupted_then_an_older_backup_can_be_taken(
+def test_restore_of_an_older_backup_after_an_interrupted_restore_reuses_no_term(
     tmp_path: Path,
 ) -> None:
     """No term may be reused, and the bootstrap entry has the term that was reached."""
@@ -55,7 +55,7 @@ def test_restore_when_one_of_a_later_term_was_interrupted_then_an_older_backup_c
         assert (log.last_index, log.term_at(log.last_index)) == (2, TERM + 2)
 
 
-def test_restore_when_the_backup_names_members_then_the_new_cluster_has_none_of_them(
+def test_restore_drops_the_cluster_membership_stored_in_the_backup(
     tmp_path: Path,
 ) -> None:
     """A follower that is sent the restored state would dial the nodes of the old cluster."""
@@ -134,7 +134,7 @@ def snapshotter_of(log: ReplicationLog, db: StateDb) -> tuple[Snapshotter, FakeH
     return Snapshotter("a" * 16, log, machine, host, 1000, REAL_CLOCK), host
 
 
-def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
+def test_log_is_not_compacted_while_the_state_cannot_be_saved(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Entries are dropped from the log only when the saved state has them."""
@@ -160,7 +160,7 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
 
 
 @pytest.mark.parametrize("wants_retry", [False, True])
-def test_save_when_it_has_failed_then_is_repeated_at_once_only_on_request(
+def test_failed_state_save_is_retried_at_once_only_on_request(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch, wants_retry: bool
 ) -> None:
     """``wants_save`` stays true while saves fail, and must not make them come twice a second."""
@@ -193,7 +193,7 @@ def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> 
 MORE, REFUSED, INSTALLED = SnapshotOutcome.MORE, SnapshotOutcome.REFUSED, SnapshotOutcome.INSTALLED
 
 
-def test_install_when_the_last_save_has_failed_then_its_alarm_ends(
+def test_snapshot_install_clears_the_alarm_of_a_failed_save(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The installed state is saved. With the alarm, an overdue save would wait for its interval."""
@@ -213,7 +213,7 @@ def test_install_when_the_last_save_has_failed_then_its_alarm_ends(
     assert not snapshotter.alarm
 
 
-def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
+def test_follower_ignores_chunks_of_another_snapshot_while_installing_one(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
     """The answer "installed" names the state that was installed: leaders change in these seconds.
@@ -236,7 +236,7 @@ def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
     assert host.answers[1:] == [(7, len(whole.data), INSTALLED), (8, 100, MORE)]
 
 
-def test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused(
+def test_new_snapshot_transfer_supersedes_the_unfinished_one(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
     """Two leaders' states are two databases: their chunks do not fit together."""
@@ -257,7 +257,7 @@ def test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused(
     assert state(host.machine.store) == state(store)
 
 
-def test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written(
+def test_follower_ignores_duplicate_and_out_of_order_snapshot_chunks(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
     """The stream is put together in its order, whatever comes twice or too soon."""

@@ -71,7 +71,7 @@ def kept(tmp_path: Path) -> Iterator[KeptStore]:
     kept.disk.close()
 
 
-def test_reader_when_closed_then_reads_no_more(kept: KeptStore, tmp_path: Path) -> None:
+def test_closed_snapshot_reader_refuses_to_read(kept: KeptStore, tmp_path: Path) -> None:
     """The descriptor's number may be another file's by then: its bytes are not to be sent."""
     reader = kept.state.open_snapshot()
     reader.close()
@@ -81,7 +81,7 @@ def test_reader_when_closed_then_reads_no_more(kept: KeptStore, tmp_path: Path) 
     reader.close()
 
 
-def test_backup_when_the_disk_is_full_or_too_many_are_in_flight_then_it_is_refused(
+def test_backup_is_refused_on_a_full_disk_or_with_too_many_in_flight(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each holds a copy of the state on the disk, however slowly its client reads.
@@ -105,7 +105,7 @@ def test_backup_when_the_disk_is_full_or_too_many_are_in_flight_then_it_is_refus
     again.close()
 
 
-def test_backup_when_the_disk_can_not_be_read_then_the_log_says_why_it_broke_off(
+def test_backup_aborted_by_a_disk_read_error_logs_the_cause(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its client sees only that the end is missing."""
@@ -119,7 +119,7 @@ def test_backup_when_the_disk_can_not_be_read_then_the_log_says_why_it_broke_off
 
 
 @pytest.mark.parametrize("can_make_a_file", [False, True])
-def test_receiving_when_the_disk_is_full_then_the_leader_is_notified(
+def test_follower_with_a_full_disk_refuses_a_snapshot_chunk(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_make_a_file: bool
 ) -> None:
     """A refusal, so that it comes again later, instead of the end of this process.

@@ -25,7 +25,7 @@ from tests.raft.support.clock import SteppedClock
 from tests.support.states import open_db
 
 
-def test_file_has_the_progress_of_this_process_until_the_load_ends(tmp_path: Path) -> None:
+def test_progress_file_shows_the_load_progress_until_startup_ends(tmp_path: Path) -> None:
     pid = os.getpid()
     (tmp_path / FILE_NAME).write_text(f"{pid} 1000000 2000000\n")
     with report_load_progress(tmp_path, SteppedClock()) as progress:
@@ -38,7 +38,7 @@ def test_file_has_the_progress_of_this_process_until_the_load_ends(tmp_path: Pat
     assert not list(tmp_path.iterdir())
 
 
-def test_log_has_a_line_for_each_interval_even_if_no_file_can_be_written(
+def test_load_progress_is_logged_periodically_even_without_a_progress_file(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = SteppedClock()
@@ -53,7 +53,7 @@ def test_log_has_a_line_for_each_interval_even_if_no_file_can_be_written(
     ]
 
 
-def test_load_ends_when_the_node_is_told_to_stop(tmp_path: Path) -> None:
+def test_stop_request_aborts_loading_the_state_at_startup(tmp_path: Path) -> None:
     with (
         pytest.raises(SystemExit),
         report_load_progress(tmp_path, SteppedClock(), sys.exit) as report,
@@ -67,7 +67,7 @@ def loading(share: float) -> ClusterStatus:
     return summarize([NodeReport("node1", 1, loading=share)], None, ())
 
 
-def test_deadline_runs_from_the_last_progress() -> None:
+def test_startup_deadline_is_extended_while_loading_makes_progress() -> None:
     clock = SteppedClock()
     deadline = Deadline(clock.now_s, 60)
     for share in (0.1, 0.2, 0.3):
@@ -82,7 +82,7 @@ def test_deadline_runs_from_the_last_progress() -> None:
 
 
 @pytest.mark.parametrize(("backlogs", "has_passed"), [((9, 5, 2), False), ((9, 9, 12), True)])
-def test_deadline_runs_from_the_shortest_backlog(
+def test_startup_deadline_is_extended_while_the_apply_backlog_shrinks(
     backlogs: tuple[int, ...], has_passed: bool
 ) -> None:
     clock = SteppedClock()
@@ -95,11 +95,11 @@ def test_deadline_runs_from_the_shortest_backlog(
     assert deadline.has_passed is has_passed
 
 
-def test_node_that_is_loading_is_not_lost() -> None:
+def test_loading_node_does_not_count_as_a_lost_majority() -> None:
     assert not loading(0.5).has_lost_majority
 
 
-def test_status_has_the_step_of_a_receiver_and_of_a_sender(tmp_path: Path) -> None:
+def test_status_shows_the_progress_of_preparing_and_loading_a_snapshot(tmp_path: Path) -> None:
     with open_db(tmp_path) as db:
         machine = Mock(snapshot_progress=None, file_bytes=lambda: db.used_bytes)
         service = Mock(machine=machine, settings=Mock(data_dir=tmp_path))

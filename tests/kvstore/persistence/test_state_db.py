@@ -98,9 +98,7 @@ Failpoints = list[Callable[[str], object]]
 # ---- Keeping -----------------------------------------------------------------------------------
 
 
-def test_load_when_states_were_saved_then_the_last_one_is_back(
-    tmp_path: Path, store: KeyValueStore
-) -> None:
+def test_load_returns_the_last_saved_state(tmp_path: Path, store: KeyValueStore) -> None:
     """Rows, index, term, membership and the time survive a restart, and only changes are saved."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -116,7 +114,7 @@ def test_load_when_states_were_saved_then_the_last_one_is_back(
     assert state(load(tmp_path)) == state(loaded)
 
 
-def test_load_when_keys_and_values_are_any_bytes_then_they_are_back(tmp_path: Path) -> None:
+def test_empty_binary_and_long_keys_and_values_survive_save_and_load(tmp_path: Path) -> None:
     """Empty, binary, long; the highest index and the latest deadline that an int64 holds."""
     store = KeyValueStore.load(2**63 - 10, 2**62, {})
     for key in (b"", b"\0", b"\xff\0\xfe", b"k" * 5000, "\u00e9".encode()):
@@ -131,7 +129,7 @@ def test_load_when_keys_and_values_are_any_bytes_then_they_are_back(tmp_path: Pa
 
 
 @pytest.mark.proof
-def test_save_when_there_are_more_rows_than_a_statement_takes_then_all_are_kept(
+def test_save_keeps_all_rows_that_span_several_sql_statements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Groups by count and by size, for rows and for deletions, have no seams."""
@@ -151,7 +149,9 @@ def test_save_when_there_are_more_rows_than_a_statement_takes_then_all_are_kept(
     assert state(load(tmp_path)) == state(store)
 
 
-def test_save_leaves_nothing_beside_the_state(tmp_path: Path, store: KeyValueStore) -> None:
+def test_saved_state_is_complete_without_the_sqlite_wal(
+    tmp_path: Path, store: KeyValueStore
+) -> None:
     """The saved state needs no file but state.db: the -wal is empty while nothing is saved."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -199,7 +199,7 @@ class _BrokenOffError(Exception):
 @pytest.mark.proof
 @settings(max_examples=150, deadline=None)
 @given(_HISTORIES, st.randoms(use_true_random=False))
-def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
+def test_save_stores_the_state_as_of_its_start_despite_concurrent_writes(
     tmp_path_factory: pytest.TempPathFactory,
     history: list[tuple[list[bytes], int] | str],
     rng: random.Random,
@@ -253,7 +253,7 @@ def changed_keys(db: StateDb) -> set[bytes]:
 
 
 @pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
-def test_save_when_large_values_come_and_go_then_the_file_is_never_copied(
+def test_rewriting_large_values_needs_no_compaction_of_the_state_file(
     tmp_path: Path, failpoints: Failpoints, level: int
 ) -> None:
     """They are saved in place, with their pointers, and reuse the pages of those that went."""
@@ -273,7 +273,7 @@ def test_save_when_large_values_come_and_go_then_the_file_is_never_copied(
     assert state(load(tmp_path)) == state(store)
 
 
-def test_save_when_a_large_value_is_among_many_small_ones_then_only_these_are_appended(
+def test_save_appends_small_values_but_writes_a_large_one_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In place, each would take a page. And a long ``change`` is not searched for one value."""
@@ -296,7 +296,7 @@ def test_save_when_a_large_value_is_among_many_small_ones_then_only_these_are_ap
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_save_when_values_change_between_small_and_large_then_the_newest_is_loaded(
+def test_load_returns_the_newest_value_of_keys_that_alternate_small_and_large(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No older change overrides a row in place, and shadowed rows do not pile up."""
@@ -318,7 +318,7 @@ def test_save_when_values_change_between_small_and_large_then_the_newest_is_load
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
-def test_save_when_clients_replace_values_that_it_has_written_then_it_keeps_no_copies(
+def test_save_keeps_no_copies_in_memory_of_values_it_has_already_written(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """Otherwise all that has changed since the last save would be in memory twice."""
@@ -353,7 +353,7 @@ def test_save_when_clients_replace_values_that_it_has_written_then_it_keeps_no_c
 
 
 @pytest.mark.parametrize("blocks_max", [0, 256], ids=["kept whole", "block by block"])
-def test_save_when_a_value_in_blocks_is_deleted_before_its_turn_then_it_is_saved(
+def test_save_includes_a_large_value_that_is_deleted_while_the_save_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks_max: int
 ) -> None:
     monkeypatch.setattr(dirty_rows, "_CHECKED_ROWS_MAX", blocks_max)
@@ -368,7 +368,7 @@ def test_save_when_a_value_in_blocks_is_deleted_before_its_turn_then_it_is_saved
     assert state(load(tmp_path)) == expected
 
 
-def test_save_when_large_values_are_deleted_by_tombstones_then_their_space_comes_back(
+def test_state_file_reclaims_the_space_of_deleted_large_values(
     tmp_path: Path,
 ) -> None:
     """A save with nothing but deletions appends them, so the rows stay until a compaction."""
@@ -400,7 +400,7 @@ def killed_at_each_failpoint(
     return seen
 
 
-def test_create_when_killed_at_any_step_then_a_new_state_or_none(
+def test_crash_while_creating_the_state_file_leaves_a_complete_file_or_none(
     tmp_path: Path, failpoints: Failpoints
 ) -> None:
     """A file under the name state.db is complete from the start."""
@@ -419,7 +419,7 @@ def test_create_when_killed_at_any_step_then_a_new_state_or_none(
 
 @pytest.mark.parametrize("value", ["4", "4" * 9000], ids=["appended", "in place"])
 @pytest.mark.parametrize("loses_wal", [False, True])
-def test_save_when_killed_at_any_step_then_the_old_or_the_new_state(
+def test_crash_at_any_step_of_a_save_leaves_the_old_or_the_new_state(
     tmp_path: Path,
     store: KeyValueStore,
     failpoints: Failpoints,
@@ -452,7 +452,7 @@ def test_save_when_killed_at_any_step_then_the_old_or_the_new_state(
     }
 
 
-def test_save_when_changes_have_become_many_then_they_are_folded(
+def test_crash_at_any_step_of_state_file_compaction_keeps_the_saved_state(
     tmp_path: Path, failpoints: Failpoints
 ) -> None:
     """The file does not grow for ever. Whatever step a process dies at, the saved state is there."""
@@ -482,7 +482,7 @@ def test_save_when_changes_have_become_many_then_they_are_folded(
         assert [path.name for path in copy.iterdir()] == ["state.db"]
 
 
-def test_compaction_writes_the_copy_in_steps_and_syncs_it_before_it_is_renamed(
+def test_state_file_compaction_syncs_the_copy_before_renaming_it(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One sync of the whole file would hold up the log."""
@@ -508,7 +508,7 @@ def test_compaction_writes_the_copy_in_steps_and_syncs_it_before_it_is_renamed(
     ]
 
 
-def test_save_when_there_is_no_space_for_a_copy_then_it_leaves_no_changes_to_be_folded(
+def test_state_file_stays_small_without_disk_space_for_a_compaction(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a small disk would fill up with values that nobody reads any more."""
@@ -525,7 +525,7 @@ def test_save_when_there_is_no_space_for_a_copy_then_it_leaves_no_changes_to_be_
     assert state(load(tmp_path)) == state(store)
 
 
-def test_load_when_killed_after_a_commit_then_the_next_kill_needs_no_wal(
+def test_load_after_a_crash_checkpoints_the_sqlite_wal(
     tmp_path: Path, store: KeyValueStore, failpoints: Failpoints
 ) -> None:
     """A state that ``load`` has returned is in state.db, so the log behind it may go (rule 2)."""
@@ -542,7 +542,7 @@ def test_load_when_killed_after_a_commit_then_the_next_kill_needs_no_wal(
         assert (copy / "state.db-wal").stat().st_size == 0
 
 
-def test_install_when_killed_at_any_step_then_the_old_or_the_new_state(
+def test_crash_at_any_step_of_a_snapshot_install_leaves_the_old_or_the_new_state(
     tmp_path: Path, store: KeyValueStore, failpoints: Failpoints
 ) -> None:
     """A snapshot counts from its rename on, whole; what else is left of it is removed."""
@@ -580,7 +580,7 @@ def test_install_when_killed_at_any_step_then_the_old_or_the_new_state(
         assert [path.name for path in copy.iterdir()] == ["state.db"]
 
 
-def test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory(
+def test_new_state_file_is_fsynced_before_its_rename_and_the_directory_after(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or a power loss could leave the name of a file that is not there."""
@@ -631,7 +631,7 @@ def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
     assert written_back == [n * large_files.WRITE_STEP_BYTES for n in (1, 2, 3)]
 
 
-def test_open_snapshot_when_it_is_done_then_saves_are_synced_as_before(
+def test_opening_a_snapshot_leaves_later_saves_fsynced(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy is not synced, for it does not outlive the process; the state is, also if that fails."""
@@ -649,7 +649,7 @@ def _no_more_files(*_: object) -> NoReturn:
     raise OSError(errno.EMFILE, "no more files")
 
 
-def test_install_when_no_more_files_can_be_opened_then_it_is_done_and_used_later(
+def test_snapshot_install_completes_without_free_file_descriptors(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
     """The new state is in its place. The node must not take it for somebody else's."""
@@ -684,7 +684,7 @@ def test_install_when_no_more_files_can_be_opened_then_it_is_done_and_used_later
         ("query_only = ON", "query_only = OFF", errno.EROFS),
     ],
 )
-def test_save_when_the_disk_takes_no_more_then_it_says_so_and_later_goes_on(
+def test_save_refused_by_the_disk_can_be_retried_without_data_loss(
     tmp_path: Path, store: KeyValueStore, pragma: str, undo: str, number: int
 ) -> None:
     """A full disk costs nothing but time: the old state stays, and the next flush has it all."""
@@ -705,7 +705,7 @@ def test_save_when_the_disk_takes_no_more_then_it_says_so_and_later_goes_on(
     assert state(load(tmp_path)) == state(store)
 
 
-def test_snapshot_when_the_disk_is_full_then_nothing_of_it_stays(
+def test_snapshot_that_fails_on_a_full_disk_leaks_no_file_or_descriptor(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither a file nor an open descriptor, whether the copy or its seal ran out of space."""
@@ -722,9 +722,7 @@ def test_snapshot_when_the_disk_is_full_then_nothing_of_it_stays(
         assert (len(os.listdir("/proc/self/fd")), sorted(os.listdir(tmp_path))) == before
 
 
-def test_save_when_it_fails_then_it_frees_the_disk_space_that_it_took(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_save_frees_its_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a full disk the log needs it: without a log, a node can't even vote."""
     store = KeyValueStore()
     write(store, b"SET", b"long", b"x" * 1_000_000)
@@ -743,9 +741,7 @@ def test_save_when_it_fails_then_it_frees_the_disk_space_that_it_took(
         assert (tmp_path / "state.db-wal").stat().st_size == 0
 
 
-def test_save_when_the_rows_end_in_an_error_then_the_old_state_stays(
-    tmp_path: Path, store: KeyValueStore
-) -> None:
+def test_save_that_fails_halfway_leaves_the_old_state(tmp_path: Path, store: KeyValueStore) -> None:
     """Half a flush is none."""
 
     def broken_off() -> Iterator[RowSlice]:
@@ -761,7 +757,7 @@ def test_save_when_the_rows_end_in_an_error_then_the_old_state_stays(
 
 
 @pytest.mark.slow
-def test_open_when_another_process_has_the_state_then_it_says_so(
+def test_opening_a_state_file_in_use_by_another_process_gives_a_clear_error(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
     """The log's lock forbids it already; a person with sqlite3 at hand may have got in all the same."""
@@ -793,7 +789,7 @@ print(process.memory_info().rss - before)
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="others have no malloc_trim")
-def test_save_gives_the_memory_that_it_took_back_to_the_system(tmp_path: Path) -> None:
+def test_save_returns_its_memory_to_the_operating_system(tmp_path: Path) -> None:
     """It took 29 MB here. With a million keys a node kept 150 MB that it did not use."""
     run = subprocess.run(
         [sys.executable, "-c", SAVING_PROGRAM, str(tmp_path)],
@@ -828,7 +824,7 @@ print(peak_kib() - before_kib)
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.system() != "Linux", reason="reads /proc")
-def test_save_takes_little_memory_however_much_it_writes(tmp_path: Path) -> None:
+def test_save_needs_little_memory_for_any_amount_of_data(tmp_path: Path) -> None:
     """Neither sqlite's cache nor its cached statements keep copies of the values."""
     command = [sys.executable, "-c", LARGE_VALUES_PROGRAM, str(tmp_path)]
     run = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
@@ -839,7 +835,7 @@ def test_save_takes_little_memory_however_much_it_writes(tmp_path: Path) -> None
 # ---- Snapshots ---------------------------------------------------------------------------------
 
 
-def test_snapshot_stays_as_it_was_while_saves_go_on(tmp_path: Path, store: KeyValueStore) -> None:
+def test_open_snapshot_is_unaffected_by_later_saves(tmp_path: Path, store: KeyValueStore) -> None:
     """A follower gets one state, however long it takes; nobody waits for it, nothing piles up."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -880,7 +876,9 @@ def test_snapshot_is_a_database_that_any_sqlite_reads(tmp_path: Path, store: Key
     assert rows == [*of_database_0, *((key, b"9") for key in (b"a", b"z") if len(rows) > 3)]
 
 
-def test_verify_stream_reports_what_a_backup_holds(tmp_path: Path, store: KeyValueStore) -> None:
+def test_verify_backup_returns_the_header_without_changing_the_file(
+    tmp_path: Path, store: KeyValueStore
+) -> None:
     """Checked without a node, and without changing the file."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -893,7 +891,7 @@ def test_verify_stream_reports_what_a_backup_holds(tmp_path: Path, store: KeyVal
     assert path.read_bytes() == data
 
 
-def test_receive_when_it_starts_over_then_what_came_before_is_forgotten(
+def test_restarted_snapshot_transfer_discards_the_partial_data(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
     """A transfer that broke off is no part of the next one."""
@@ -912,7 +910,7 @@ def test_receive_when_it_starts_over_then_what_came_before_is_forgotten(
         assert not (tmp_path / "incoming.db").exists()
 
 
-def test_state_when_that_of_another_node_takes_its_place_then_its_memory_is_free(
+def test_replaced_store_is_freed_without_the_garbage_collector(
     tmp_path: Path,
 ) -> None:
     """The garbage collector never looks at what was there when the server started."""
@@ -930,7 +928,7 @@ def test_state_when_that_of_another_node_takes_its_place_then_its_memory_is_free
 
 
 @pytest.mark.slow
-def test_snapshots_while_another_thread_saves_are_whole(tmp_path: Path) -> None:
+def test_snapshots_taken_during_concurrent_saves_pass_verification(tmp_path: Path) -> None:
     """Copies and saves alternate: each copy is of one index, and passes verification."""
     store, stop = KeyValueStore(), threading.Event()
     with open_db(tmp_path) as db:
@@ -955,7 +953,9 @@ def test_snapshots_while_another_thread_saves_are_whole(tmp_path: Path) -> None:
     assert state(load(tmp_path)) == state(store)
 
 
-def test_rows_of_a_save_in_progress_do_not_lower_the_free_space(tmp_path, monkeypatch) -> None:
+def test_save_in_progress_does_not_lower_the_reported_free_disk_space(
+    tmp_path, monkeypatch
+) -> None:
     """They still count as unsaved. Counted twice, they would make Raft refuse writes meanwhile."""
     store, measured = KeyValueStore(), {}
     for number in range(100):

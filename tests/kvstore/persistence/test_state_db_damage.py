@@ -87,7 +87,7 @@ def found_in(directory: Path) -> State | None:
 @pytest.mark.proof
 @at_each_level
 @in_parts
-def test_load_when_any_byte_is_flipped_then_refused_or_the_same(
+def test_state_file_with_a_flipped_byte_is_refused_or_loads_unchanged(
     tmp_path: Path, store: KeyValueStore, part: int
 ) -> None:
     """Not one wrong byte passes; where nothing is stored, a flip does no harm, then or later."""
@@ -121,7 +121,7 @@ def go_on(directory: Path) -> State:
 
 
 @pytest.mark.parametrize("text", ["", "h", "?unknown type"])
-def test_load_when_a_packed_value_is_damaged_then_refused(
+def test_state_file_with_a_damaged_encoded_value_is_refused(
     tmp_path: Path, store: KeyValueStore, text: str
 ) -> None:
     save(tmp_path, store)
@@ -131,7 +131,7 @@ def test_load_when_a_packed_value_is_damaged_then_refused(
     assert found_in(tmp_path) is None
 
 
-def test_load_when_the_file_is_cut_then_refused(tmp_path: Path, store: KeyValueStore) -> None:
+def test_truncated_state_file_is_refused(tmp_path: Path, store: KeyValueStore) -> None:
     """Unless it was free space that was cut off; an empty file is no new state either."""
     data, intact = save(tmp_path, store), state(store)
     last_page = len(data) - PAGE_BYTES
@@ -143,7 +143,7 @@ def test_load_when_the_file_is_cut_then_refused(tmp_path: Path, store: KeyValueS
         assert found is None if length <= last_page else found in (None, intact), length
 
 
-def test_load_when_the_file_is_another_then_refused(tmp_path: Path) -> None:
+def test_load_refuses_a_file_that_is_not_a_state_file(tmp_path: Path) -> None:
     """Not a database; another program's database."""
     path = tmp_path / "state.db"
     path.write_bytes(b"something else" * 1000)
@@ -155,7 +155,7 @@ def test_load_when_the_file_is_another_then_refused(tmp_path: Path) -> None:
         load(tmp_path)
 
 
-def test_open_when_the_state_is_missing_though_its_wal_is_there_then_refused(
+def test_load_refuses_a_leftover_sqlite_wal_without_its_state_file(
     tmp_path: Path,
 ) -> None:
     """sqlite would take what is left for a part of the new file."""
@@ -195,7 +195,7 @@ def killed(
 @pytest.mark.proof
 @at_each_level
 @in_parts
-def test_load_when_any_byte_of_the_wal_is_flipped_then_refused_or_old_or_new(
+def test_flipped_byte_in_the_sqlite_wal_never_loads_a_partial_save(
     tmp_path: Path, killed: tuple[Path, State, State], part: int
 ) -> None:
     """A save that has not returned may be lost, but only as a whole; the log still has it."""
@@ -216,7 +216,7 @@ def test_load_when_any_byte_of_the_wal_is_flipped_then_refused_or_old_or_new(
 
 @pytest.mark.slow
 @at_each_level
-def test_load_when_the_wal_is_cut_or_missing_then_the_old_state_or_the_new(
+def test_truncated_or_missing_sqlite_wal_loads_the_old_or_the_new_state(
     tmp_path: Path, killed: tuple[Path, State, State]
 ) -> None:
     """As after a power loss that came before the sync."""
@@ -232,7 +232,7 @@ def test_load_when_the_wal_is_cut_or_missing_then_the_old_state_or_the_new(
     assert found_in(copy) == old
 
 
-def test_load_when_the_wal_is_lost_while_it_was_moved_then_refused(
+def test_half_checkpointed_state_file_without_its_wal_is_refused(
     tmp_path: Path, killed: tuple[Path, State, State]
 ) -> None:
     """Some pages of the old state and some of the new: whichever they are, it is noticed."""
@@ -266,7 +266,7 @@ def backup(tmp_path: Path, store: KeyValueStore) -> Path:
 
 
 @pytest.mark.proof
-def test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused(backup: Path) -> None:
+def test_backup_with_a_flipped_bit_or_a_truncated_end_fails_verification(backup: Path) -> None:
     """End to end: from the sender's file to the receiver's."""
     data = backup.read_bytes()
 
@@ -287,7 +287,7 @@ def check_refused(path: Path, data: bytes | bytearray) -> None:
         verify_backup(path)
 
 
-def test_receive_when_the_stream_is_damaged_then_the_state_stays(
+def test_damaged_snapshot_transfer_leaves_the_local_state_unchanged(
     tmp_path: Path, backup: Path
 ) -> None:
     """Nothing incomplete is installed, and the next attempt starts over."""
@@ -354,7 +354,7 @@ def tampered(path: Path, change: str) -> None:
         ),
     ],
 )
-def test_stream_when_what_is_sealed_is_not_a_state_then_refused(
+def test_backup_with_a_valid_checksum_but_damaged_contents_fails_verification(
     backup: Path, change: str, reason: str
 ) -> None:
     """A sender's own disk may be the damaged one: the seal alone proves nothing."""
@@ -366,7 +366,9 @@ def test_stream_when_what_is_sealed_is_not_a_state_then_refused(
 
 @pytest.mark.parametrize("store", [4], indirect=True)
 @pytest.mark.parametrize("database", ["99", "-1", "'x'"])
-def test_stream_when_a_row_is_in_no_database_then_refused(backup: Path, database: str) -> None:
+def test_backup_with_an_invalid_database_number_fails_verification(
+    backup: Path, database: str
+) -> None:
     """As one wrong bit can say."""
     tampered(backup, f"UPDATE key SET database = {database} WHERE rowid = 30")
 
@@ -374,7 +376,7 @@ def test_stream_when_a_row_is_in_no_database_then_refused(backup: Path, database
         verify_backup(backup)
 
 
-def test_stream_when_sealed_by_another_version_then_refused(backup: Path) -> None:
+def test_backup_with_an_unknown_format_version_fails_verification(backup: Path) -> None:
     """A clear error instead of a wrong guess."""
     data = bytearray(backup.read_bytes())
     data[-snapshots._TRAILER.size + 7] = 99

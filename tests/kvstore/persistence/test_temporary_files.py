@@ -16,7 +16,7 @@ KEYS = [f"{number * 7919 % 80_000:044}" for number in range(80_000)]
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_compaction_after_many_deletions_creates_no_file_in_the_systems_directory(start, tmp_path):
+def test_state_file_compaction_creates_no_file_in_tmpdir(start, tmp_path):
     elsewhere = tmp_path / "tmp"
     elsewhere.mkdir()
     node = start(TMPDIR=str(elsewhere))

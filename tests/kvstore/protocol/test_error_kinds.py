@@ -25,11 +25,11 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
         (None, ErrorKind.OTHER),
     ],
 )
-def test_error_has_its_kind(error, kind):
+def test_error_kind_classifies_the_error_messages_of_a_node(error, kind):
     assert error_kind(error) is kind
 
 
-def test_prompt_when_a_tls_file_is_missing_then_suggests_no_login(tmp_path):
+def test_missing_tls_file_error_does_not_suggest_a_login(tmp_path):
     with pytest.raises(AccessError) as caught:
         Login(speaks_tls=True, authority=tmp_path / "missing")._tls_context()
 

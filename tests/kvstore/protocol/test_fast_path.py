@@ -62,7 +62,7 @@ def parsed(data: bytes) -> Sequence[ParsedRequest]:
     st.integers(0, 30),
     st.binary(max_size=3),
 )
-def test_requests_when_nothing_else_came_then_as_the_parser_takes_them(
+def test_fast_path_scanner_agrees_with_the_request_parser(
     requests: list[tuple[bytes, ...]], cut: int, more: bytes
 ) -> None:
     """Or they are left to the parser, whatever their arguments hold."""
@@ -74,7 +74,7 @@ def test_requests_when_nothing_else_came_then_as_the_parser_takes_them(
         assert [*scan_complete_requests(received)] in ([], parsed(received))
 
 
-def test_set_when_its_value_looks_like_more_sets_then_they_are_not_done() -> None:
+def test_set_value_that_looks_like_resp_injects_no_command_on_the_fast_path() -> None:
     """Else whoever may choose a value could write to any key."""
     inner = encode_request([b"SET", b"admin", b"me"])
     data = encode_request([b"SET", b"k", b"v\r\n" + inner.removesuffix(b"\r\n")])
@@ -89,7 +89,7 @@ def sets_of(pairs: Sequence[tuple[bytes, bytes]]) -> FastPathSets:
     return sets
 
 
-def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
+def test_fast_path_sets_are_merged_into_log_entries_of_limited_size() -> None:
     """The commands of a few clients fit into one entry, and no client's commands are split."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
@@ -102,7 +102,7 @@ def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
     ]
 
 
-def test_payload_when_changed_then_refused() -> None:
+def test_truncated_or_extended_log_entry_payload_is_refused() -> None:
     """What is cut short or goes on must not pass for other commands."""
     payload = encode_set_commands(NOW, sets_of([(b"a", b"1"), (b"b", b"2")]))
 
@@ -190,7 +190,7 @@ def counts(store: KeyValueStore) -> Counter[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
-def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: int) -> None:
+def test_batched_gets_return_the_same_replies_as_single_gets(seed: int) -> None:
     """Whatever the keys hold, and if some have expired: then only their own requests are left."""
     rng, store = random.Random(seed), new_store()
     with small_blocks():
@@ -226,7 +226,7 @@ def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: 
             assert together == alone
 
 
-def test_gets_when_the_time_is_over_then_the_store_is_let_go_after_one_look_up() -> None:
+def test_batched_gets_stop_after_one_chunk_once_their_time_slice_is_used_up() -> None:
     requests = [gets_of([b"k"] * 1000) for _ in range(9)]
 
     reads._read_fast_path_gets(new_store(), requests, NOW, is_late=lambda: True)
@@ -234,11 +234,11 @@ def test_gets_when_the_time_is_over_then_the_store_is_let_go_after_one_look_up()
     assert [request.is_fast_path for request in requests] == [True] * 5 + [False] * 4
 
 
-def test_strings_when_they_are_long_then_are_left_to_a_thread_that_may_wait() -> None:
+def test_fast_path_leaves_long_string_replies_to_the_slow_path() -> None:
     assert encode_strings([bytes(70_000)], 2) == encode_strings([bytes(40_000)] * 2, 2) == b""
 
 
-def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_the_others() -> None:
+def test_cached_decoding_of_sets_gives_the_leader_the_same_state_as_followers() -> None:
     runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
     (sets,), stores = merge_fast_path_sets(runs), (new_store(), new_store())
     data = encode_set_commands(NOW, sets)
@@ -252,7 +252,7 @@ def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
-def test_sets_when_done_together_then_all_is_as_after_one_by_one(seed: int) -> None:
+def test_batched_sets_have_the_same_effects_as_single_sets(seed: int) -> None:
     """The replies, the state, its hash, what a flush saves, and the notifications of the changes."""
     rng = random.Random(seed)
     nodes = [Node(has_events=seed % 4 == 0, is_copied=seed % 4 == 1) for _ in range(2)]

@@ -59,12 +59,12 @@ GLOB_BYTES = st.lists(st.sampled_from(list(b"ab*?[]^-\\!.\n"))).map(bytes)
 
 @pytest.mark.slow
 @given(GLOB_BYTES.map(lambda p: p[:8]), GLOB_BYTES.map(lambda t: t[:6]))
-def test_glob_when_compared_with_a_slow_reference_then_equal(pattern: bytes, text: bytes) -> None:
+def test_glob_matching_agrees_with_the_redis_algorithm(pattern: bytes, text: bytes) -> None:
     """The compiled pattern decides as Redis does. Source: redis util.c, stringmatchlen."""
     assert glob_match(pattern, text) is reference_glob(pattern, text)
 
 
-def test_glob_when_many_stars_nearly_match_then_not_exponential() -> None:
+def test_glob_with_many_stars_does_not_backtrack_exponentially() -> None:
     """A backtracking matcher would not end this test: 20 stars over 20,000 bytes."""
     assert not glob_match(b"*a" * 20 + b"*b", b"a" * 20_000)
     assert glob_match(b"*a" * 20 + b"*b", b"a" * 20_000 + b"b")
@@ -72,7 +72,7 @@ def test_glob_when_many_stars_nearly_match_then_not_exponential() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tail", [b"b", b"b*"])
-def test_glob_when_a_long_part_nearly_matches_everywhere_then_not_tried_at_each_position(
+def test_glob_with_a_long_near_match_does_not_take_quadratic_time(
     tail: bytes,
 ) -> None:
     """Pattern times text would be 10^11 steps here, and no other thread runs meanwhile."""
@@ -82,7 +82,7 @@ def test_glob_when_a_long_part_nearly_matches_everywhere_then_not_tried_at_each_
 
 @pytest.mark.slow
 @given(GLOB_BYTES.map(lambda p: p[:8]), GLOB_BYTES.map(lambda t: t[:6]), st.integers(0, 9000))
-def test_glob_when_a_text_is_long_then_decides_in_the_same_way(
+def test_glob_matching_of_long_texts_agrees_with_the_redis_algorithm(
     pattern: bytes, text: bytes, more: int
 ) -> None:
     """Long texts take their own code path. The padding of this one matches only ``?`` and ``*``."""
@@ -97,7 +97,7 @@ def test_glob_when_a_text_is_long_then_decides_in_the_same_way(
 @pytest.mark.parametrize(
     "pattern", [b"a" * (PATTERN_BYTES_MAX + 1), b"*" + b"?" * (SEGMENT_CHARS_MAX + 1) + b"*"]
 )
-def test_glob_when_pattern_is_long_then_refused(pattern: bytes) -> None:
+def test_overlong_glob_pattern_is_refused(pattern: bytes) -> None:
     """The cost of a pattern is bounded."""
     with pytest.raises(TooLargeError):
         glob_match(pattern, b"a")

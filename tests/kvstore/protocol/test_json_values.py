@@ -34,7 +34,7 @@ NUMBER_TEXTS = st.from_regex(
 
 @pytest.mark.slow
 @given(JSON_VALUES | TRICKY_TEXTS | NUMBER_TEXTS)
-def test_json_when_stored_then_comes_back_with_its_type(value: object) -> None:
+def test_json_value_round_trips_with_its_type(value: object) -> None:
     """``"1"`` stays text, and 1 stays a number. Plain text is stored as it is."""
     stored = text_or_json_bytes(value)
     found = json_or_text(stored)
@@ -45,7 +45,7 @@ def test_json_when_stored_then_comes_back_with_its_type(value: object) -> None:
 
 
 @given(st.binary(max_size=30))
-def test_json_when_bytes_are_anything_then_readable_and_text_is_lossless(data: bytes) -> None:
+def test_non_json_bytes_round_trip_as_text_without_loss(data: bytes) -> None:
     """A value that is not JSON can be read and stored again, byte for byte."""
     found = json_or_text(data)
 
@@ -64,7 +64,7 @@ def is_json(data: bytes) -> bool:
 
 @pytest.mark.slow
 @given(NUMBER_TEXTS)
-def test_number_when_stored_as_text_then_read_as_a_number_only_if_it_prints_the_same(
+def test_stored_number_prints_exactly_as_it_was_spelled(
     text: str,
 ) -> None:
     """A price of 1.10, an id of 0e12345 or thirty decimals come back as they were stored."""
@@ -73,7 +73,7 @@ def test_number_when_stored_as_text_then_read_as_a_number_only_if_it_prints_the_
     assert str(found) == text
 
 
-def test_decimal_when_read_then_is_a_number_whatever_its_last_digit() -> None:
+def test_decimal_with_a_trailing_zero_is_read_as_a_float_that_keeps_its_spelling() -> None:
     """Programs compute with 19.90 as with 19.95, and a version 1.10 does not become 1.1."""
     price = json_or_text(b"19.90")
 
@@ -91,7 +91,7 @@ def test_decimal_when_read_then_is_a_number_whatever_its_last_digit() -> None:
     "stored",
     [b"19.90", b"-0.00", b"3.14159265358979323846264338327950288", b"123456789012345678901234567890.5"],
 )  # fmt: skip
-def test_decimal_when_stored_again_then_has_lost_nothing(stored: bytes) -> None:
+def test_decimal_that_is_read_and_stored_again_keeps_all_digits(stored: bytes) -> None:
     """Also within a document, and as a copy."""
     value = json_or_text(stored)
 
@@ -99,7 +99,7 @@ def test_decimal_when_stored_again_then_has_lost_nothing(stored: bytes) -> None:
     assert text_or_json_bytes({"\u00e9": [value, 0.5]}) == b'{"\xc3\xa9":[' + stored + b",0.5]}"
 
 
-def test_decimal_when_read_within_a_document_then_is_a_plain_float() -> None:
+def test_decimal_inside_a_json_document_is_read_as_a_plain_float() -> None:
     """Encoders such as orjson refuse any other type, and programs have handed documents to them."""
     found = json_or_text(b"[19.90]")
 
@@ -108,7 +108,7 @@ def test_decimal_when_read_within_a_document_then_is_a_plain_float() -> None:
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "1_0.5", " 1.5", "1e999", "\u0661.5", ".5"])
-def test_decimal_when_json_has_no_such_number_then_cannot_be_made(text: str) -> None:
+def test_float_with_source_text_rejects_numbers_that_are_not_json(text: str) -> None:
     """``float`` takes all of these."""
     with pytest.raises(ValueError):
         FloatWithSourceText(text)
@@ -161,14 +161,16 @@ def nested(depth: int, value: object) -> object:
         (b"", ""),
     ],
 )
-def test_json_when_not_strict_or_lossy_or_a_bomb_then_text(data: bytes, found: object) -> None:
+def test_invalid_lossy_or_too_deeply_nested_json_is_read_as_text(
+    data: bytes, found: object
+) -> None:
     """Python's json accepts NaN, and fails on great depth and many digits. Here all of these are text."""
     assert json_or_text(data) == found
     assert type(json_or_text(data)) is type(found)
 
 
 @pytest.mark.parametrize("text", ["[" * 258, '[{"a":' * 15_000, '["]",' * 300, "[1, " * 257 + "]"])
-def test_json_when_nested_too_deep_then_the_recursive_reader_never_sees_it(
+def test_too_deeply_nested_json_never_reaches_the_recursive_decoder(
     text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On Python 3.13 it would outgrow the stack of a server's thread, and the process would die."""
@@ -180,7 +182,7 @@ def test_json_when_nested_too_deep_then_the_recursive_reader_never_sees_it(
 
 
 @pytest.mark.parametrize("tail", [(b'"', b'\\"'), (b"[ " * 200, b" "), (b'"\\', b"")])
-def test_json_when_it_has_many_brackets_then_the_time_is_linear(tail: tuple[bytes, bytes]) -> None:
+def test_json_with_many_brackets_is_read_in_linear_time(tail: tuple[bytes, bytes]) -> None:
     """A string that never ends, full of escaped quotes, is searched only once."""
     begin, more = tail
 
@@ -191,7 +193,7 @@ def test_json_when_it_has_many_brackets_then_the_time_is_linear(tail: tuple[byte
     assert is_linear(read, 500_000)
 
 
-def test_value_when_nested_too_deep_then_the_recursive_writer_never_sees_it(
+def test_too_deeply_nested_value_never_reaches_the_recursive_json_encoder(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It outgrows the stack of a thread as the reader does."""
@@ -205,7 +207,7 @@ def test_value_when_nested_too_deep_then_the_recursive_writer_never_sees_it(
     assert not writer.encode.called
 
 
-def test_json_when_value_cannot_be_json_then_refused() -> None:
+def test_value_that_json_cannot_represent_is_refused() -> None:
     """The client raises an error before it sends anything."""
     for value in (math.nan, [math.inf], nested(300, []), nested(5300, []), 10**5000):
         with pytest.raises(ValueError):

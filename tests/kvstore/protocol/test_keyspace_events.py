@@ -22,12 +22,14 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
     ("text", "shown"),
     [("", ""), ("KEA", "AKE"), ("KEn", "nKE"), ("$lg", "g$l"), ("KEg$lshzxetd", "AKE")],
 )
-def test_letters_are_shown_in_the_order_of_redis(text: str, shown: str) -> None:
+def test_keyspace_event_flags_are_shown_in_the_same_order_as_in_redis(
+    text: str, shown: str
+) -> None:
     """CONFIG GET answers with them."""
     assert format_event_classes(parse_event_classes(text)) == shown
 
 
-def test_unknown_letter_is_refused() -> None:
+def test_unknown_keyspace_event_flag_is_refused() -> None:
     """Redis takes ``m`` too; a client that asks for it has to know that nothing will come."""
     with pytest.raises(ValueError, match="Invalid event class character"):
         parse_event_classes("KEQ")
@@ -35,7 +37,7 @@ def test_unknown_letter_is_refused() -> None:
         parse_event_classes("KEAm")
 
 
-def test_event_goes_to_the_chosen_channels() -> None:
+def test_keyspace_event_is_published_only_on_the_configured_channels() -> None:
     """One is about the key, the other about the event."""
     events = [
         KeyspaceEvent("set", 3, b"a"),
@@ -136,7 +138,9 @@ REDIS: list[tuple[str, str]] = [
 ]
 
 
-def test_commands_send_the_events_of_redis(node: PromptNode, server: TCPServer) -> None:
+def test_commands_send_the_same_keyspace_events_as_in_redis(
+    node: PromptNode, server: TCPServer
+) -> None:
     """Each event is there before the command is answered."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server, 3)
@@ -151,7 +155,7 @@ def test_commands_send_the_events_of_redis(node: PromptNode, server: TCPServer) 
             assert line[:1] not in b"->", (request, line)
 
 
-def test_events_of_one_entry_then_a_subscriber_gets_them_in_one_push(
+def test_keyspace_events_of_one_log_entry_reach_a_subscriber_in_one_push(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)

@@ -11,7 +11,7 @@ def receiving(*pieces: bytes) -> Mock:
     return Mock(**{"gettimeout.return_value": 7.0, "recv.side_effect": [*pieces, b""]})
 
 
-def test_lines_are_whole_until_the_connection_is_closed():
+def test_line_client_reassembles_lines_until_the_connection_closes():
     client = LineClient(receiving(b"o", b"ne\ntwo\nth", b"r"))
 
     assert client.ask("STATUS") == b"one\n"
@@ -19,7 +19,7 @@ def test_lines_are_whole_until_the_connection_is_closed():
     assert client.read_line() == b"thr"
 
 
-def test_limit_counts_for_each_reply():
+def test_line_client_applies_its_size_limit_to_each_reply_separately():
     client = LineClient(receiving(b"one\n", b"two\n", b"thr", b"ee\n"), reply_bytes_max=4)
 
     assert [client.ask("STATUS"), client.ask("STATUS")] == [b"one\n", b"two\n"]

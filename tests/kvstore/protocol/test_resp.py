@@ -63,7 +63,7 @@ from tests.kvstore.commands.test_request_parser import is_linear, split_into_chu
         (DeduplicatedReply(MismatchError("x", 7), 9), b"-MISMATCH 7 x\r\n", b"-MISMATCH 7 x\r\n"),
     ],
 )  # fmt: skip
-def test_reply_when_encoded_then_as_redis_writes_it(
+def test_replies_are_encoded_as_in_redis_in_resp2_and_resp3(
     reply: Reply, resp2: bytes, resp3: bytes
 ) -> None:
     """RESP2 and RESP3 differ in null, maps and verbatim text."""
@@ -134,7 +134,9 @@ def replies_of(chunks: Iterable[bytes]) -> list[object]:
 
 @pytest.mark.slow
 @given(st.lists(REPLIES, max_size=4), st.integers(1, 9))
-def test_reply_when_encoded_and_parsed_then_unchanged(replies: list[Reply], size: int) -> None:
+def test_reply_round_trips_through_the_resp_encoder_and_parser(
+    replies: list[Reply], size: int
+) -> None:
     """A client reads what a server wrote, in both versions, however it is cut."""
     resp2 = b"".join(encode_reply(reply, 2) for reply in replies)
     resp3 = b"".join(encode_reply(reply, 3) for reply in replies)
@@ -149,7 +151,7 @@ def test_reply_when_encoded_and_parsed_then_unchanged(replies: list[Reply], size
 
 @pytest.mark.slow
 @given(st.lists(REPLIES, min_size=1, max_size=4), st.sampled_from((2, 3)))
-def test_short_replies_when_encoded_together_then_each_is_as_alone(
+def test_batch_encoding_of_short_replies_equals_encoding_each_alone(
     replies: list[Reply], protocol: int
 ) -> None:
     """Or they are left to the slow path."""
@@ -158,7 +160,7 @@ def test_short_replies_when_encoded_together_then_each_is_as_alone(
     assert encoded in (b"", b"".join(encode_reply(reply, protocol) for reply in replies))
 
 
-def test_short_lists_are_sent_at_once_and_long_ones_are_not() -> None:
+def test_fast_reply_encoder_takes_short_arrays_but_not_long_ones() -> None:
     entries: Reply = [[b"stream", [[b"1-0", [b"field", b"value"]]]]]
 
     assert encode_short_replies([(entries, 0)], 2) == encode_reply(entries)
@@ -182,14 +184,14 @@ def test_short_lists_are_sent_at_once_and_long_ones_are_not() -> None:
         ("", BadRequestError, ""),
     ],
 )
-def test_error_when_read_then_its_class_is_that_of_its_error_code(
+def test_reply_parser_maps_each_error_code_to_its_exception_class(
     line: str, kind: type[KVError], text: str
 ) -> None:
     """The client can tell a definite error from an unknown outcome (promise G4)."""
     assert replies_of([b"-" + line.encode() + b"\r\n"]) == [(kind, text)]
 
 
-def test_moved_when_read_then_names_the_address() -> None:
+def test_reply_parser_extracts_the_address_from_a_moved_error() -> None:
     """The address may have colons (IPv6). The node's name is not sent."""
     parser = ReplyParser()
     parser.feed(b"-MOVED 866 ::1:6381\r\n-MISMATCH 12 other version\r\n")
@@ -202,7 +204,7 @@ def test_moved_when_read_then_names_the_address() -> None:
     assert (mismatch.version, str(mismatch)) == (12, "other version")
 
 
-def test_resp3_when_pushed_or_annotated_then_only_replies_remain() -> None:
+def test_reply_parser_drops_resp3_pushes_and_attributes() -> None:
     """Pushes and attributes are dropped wherever they are. Other types become the nearest of ours."""
     data = (
         b">2\r\n+message\r\n$1\r\nx\r\n"
@@ -228,7 +230,7 @@ def test_resp3_when_pushed_or_annotated_then_only_replies_remain() -> None:
      b"*1\r\n" * 1000, b"%1\r\n:1\r\n:2\r\n", b"+" + b"x" * (LINE_BYTES_MAX + 2),
      b":" + b"9" * 5000 + b"\r\n", b"-MOVED 1 h:" + b"9" * 5000 + b"\r\n"],
 )  # fmt: skip
-def test_reply_parser_when_not_resp_then_raises_after_what_was_good(data: bytes) -> None:
+def test_reply_parser_returns_earlier_replies_before_raising_on_invalid_resp(data: bytes) -> None:
     """First the good replies come out. Then every call raises, because the connection is of no more use."""
     parser = ReplyParser()
     parser.feed(b"+OK\r\n" + data)
@@ -249,7 +251,7 @@ def test_reply_parser_when_not_resp_then_raises_after_what_was_good(data: bytes)
     ).map(b"".join),
     st.integers(1, 9),
 )  # fmt: skip
-def test_reply_parser_when_fed_anything_then_replies_or_protocol_error(
+def test_reply_parser_turns_any_input_into_replies_or_a_protocol_error(
     data: bytes, size: int
 ) -> None:
     """The client survives garbage, and the result does not depend on the cuts, nor on how much there is."""
@@ -262,7 +264,7 @@ def test_reply_parser_when_fed_anything_then_replies_or_protocol_error(
 
 
 @pytest.mark.slow
-def test_reply_parser_when_array_is_large_then_linear() -> None:
+def test_reply_parser_reads_a_large_array_in_linear_time() -> None:
     """The reply to KEYS may arrive in many chunks. None is parsed twice."""
 
     def receive(count: int) -> None:
@@ -273,7 +275,7 @@ def test_reply_parser_when_array_is_large_then_linear() -> None:
     assert is_linear(receive, 20_000)
 
 
-def test_size_of_a_reply_counts_values_wherever_they_are() -> None:
+def test_reply_size_includes_nested_and_replayed_values() -> None:
     """A repeated answer has the size of the first one."""
     values: Reply = [b"12345", 7, None, [b"678"]]
 

@@ -37,13 +37,13 @@ from kvstore.protocol.resp_to_json import RespToJsonConverter
         ),
     ],
 )
-def test_reply_when_its_bytes_are_cut_anywhere_then_the_json_is_the_same(
+def test_resp_to_json_conversion_does_not_depend_on_chunk_boundaries(
     reply: Reply, value: object, size: int
 ) -> None:
     assert json.loads(fed(encode_reply(reply), size)) == {"status": "OK", "value": value}
 
 
-def test_error_is_an_object_of_its_own() -> None:
+def test_error_reply_converts_to_a_json_object_with_code_and_message() -> None:
     error = NotPrimaryError("node2", "10.0.0.2", 6379)
     found = json.loads(fed(encode_reply(error), 1000))
     assert (found["status"], found["code"]) == ("ERROR", "NOT_PRIMARY")

@@ -60,7 +60,7 @@ ORDERS = {
 
 
 @pytest.mark.parametrize("harm", ORDERS)
-def test_times_are_in_order(harm: str) -> None:
+def test_inner_timeouts_are_shorter_than_the_timeouts_that_depend_on_them(harm: str) -> None:
     times_s = [
         sum(resolve_name(f"kvstore.{name}") for name in term.split(" + "))
         for term in ORDERS[harm].split(" < ")
@@ -71,7 +71,7 @@ def test_times_are_in_order(harm: str) -> None:
 @pytest.mark.parametrize("keepalive_s", [0, 1, 2, 300, 32_768, 2**31 - 1])
 @pytest.mark.parametrize("configure", [keepalive.keep_alive, keepalive.probe_often])
 @pytest.mark.parametrize("has_user_timeout", [True, False])
-def test_probes_are_within_the_limits_of_linux_for_any_tcp_keepalive(
+def test_keepalive_probe_settings_stay_within_linux_limits_for_any_tcp_keepalive(
     monkeypatch, keepalive_s, configure, has_user_timeout
 ) -> None:
     calls = []

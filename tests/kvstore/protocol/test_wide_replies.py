@@ -145,7 +145,7 @@ def assert_like_reference(reply: Reply) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("element", ELEMENTS)
-def test_reply_when_of_any_shape_then_is_like_the_reference(element: str) -> None:
+def test_bulk_encoder_matches_the_reference_for_every_reply_shape(element: str) -> None:
     rng = random.Random(element)
     for aggregate in AGGREGATES.values():
         for count in (0, 1, BULK_ITEMS_MIN - 1, BULK_ITEMS_MIN, 13):
@@ -153,7 +153,7 @@ def test_reply_when_of_any_shape_then_is_like_the_reference(element: str) -> Non
 
 
 @pytest.mark.parametrize("element", ["strings", "integers", "doubles", "scores"])
-def test_reply_when_one_element_differs_then_is_like_the_reference(element: str) -> None:
+def test_bulk_encoder_matches_the_reference_for_arrays_with_one_odd_element(element: str) -> None:
     rng = random.Random(element)
     for odd_one in ODD_ONES:
         for at in (0, 3, -1):
@@ -164,7 +164,7 @@ def test_reply_when_one_element_differs_then_is_like_the_reference(element: str)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(len(ELEMENTS) * len(AGGREGATES)), every=16))
-def test_reply_when_longer_than_a_table_or_a_chunk_then_is_like_the_reference(seed: int) -> None:
+def test_bulk_encoder_matches_the_reference_for_long_replies(seed: int) -> None:
     rng = random.Random(seed)
     element = [*ELEMENTS.values()][seed % len(ELEMENTS)]
     aggregate = [*AGGREGATES.values()][seed // len(ELEMENTS)]
@@ -191,7 +191,7 @@ def count_python_calls(function: Callable[[], object]) -> int:
 @pytest.mark.parametrize(
     "element", ["strings", "integers", "strings and nulls", "scores", "stream entries"]
 )
-def test_reply_when_regular_then_takes_no_call_for_each_element(
+def test_uniform_reply_is_encoded_without_a_python_call_per_element(
     element: str, aggregate: str, protocol: int
 ) -> None:
     rng = random.Random(1)
@@ -202,7 +202,7 @@ def test_reply_when_regular_then_takes_no_call_for_each_element(
 
 
 @pytest.mark.parametrize("argc", [64, 65, 1024, 1025])
-def test_request_when_it_has_many_arguments_then_all_are_parsed(argc: int) -> None:
+def test_request_with_many_arguments_is_parsed_completely(argc: int) -> None:
     argv = [b"MGET", *(b"%d" % number for number in range(1, argc))]
     data, items = resp.encode_request(argv), list[Any]()
 

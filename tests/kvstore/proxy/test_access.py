@@ -60,9 +60,7 @@ def proxy(cluster, link, files, start_proxy):
 
 
 @pytest.mark.parametrize("login", [f"AUTH {PASSWORD}", f"HELLO 3 AUTH default {PASSWORD}"])
-def test_write_behind_a_login_is_in_a_session_and_only_that_login_is_replayed(
-    proxy, link, connect, login
-):
+def test_proxy_replays_only_the_successful_auth_after_a_reconnect(proxy, link, connect, login):
     app = connect(proxy)
     refused, wrong, *_ = app.ask_all("DEL n", "AUTH wrong", login, "DEL n", "AUTH other")
     assert (refused.split()[0], wrong.split()[0]) == ("NOAUTH", "WRONGPASS")
@@ -72,7 +70,7 @@ def test_write_behind_a_login_is_in_a_session_and_only_that_login_is_replayed(
     assert app.ask_all("INCR n", "GET n") == [1, b"1"]
 
 
-def test_connection_whose_password_was_revoked_ends_at_its_next_move(proxy, link, connect):
+def test_proxy_closes_a_client_with_a_revoked_password_at_the_next_reconnect(proxy, link, connect):
     operator, app = connect(proxy), connect(proxy)
     operator.ask_all(f"AUTH {PASSWORD}", "ACL SETUSER ann on >old ~* +get")
     assert app.ask("AUTH ann old") == b"OK"
@@ -84,7 +82,7 @@ def test_connection_whose_password_was_revoked_ends_at_its_next_move(proxy, link
     assert [reply.split()[0] for reply in app.read_to_end()] in ([], ["WRONGPASS"])
 
 
-def test_long_request_is_buffered_only_behind_a_login(proxy, connect):
+def test_proxy_accepts_a_long_request_only_after_authentication(proxy, connect):
     request = packed(f"SET long {'x' * 3_000_000}")
     anonymous, app = connect(proxy), connect(proxy)
 
@@ -95,11 +93,13 @@ def test_long_request_is_buffered_only_behind_a_login(proxy, connect):
     assert [app.read(), app.read()] == [b"OK", b"OK"]
 
 
-def test_missing_authority_is_named(cluster, start_proxy, connect):
+def test_proxy_without_a_ca_for_a_tls_cluster_asks_for_the_tls_ca_flag(
+    cluster, start_proxy, connect
+):
     assert connect(start_proxy(cluster.nodes)).ask("PING").endswith("start kv-proxy with --tls-ca")
 
 
-def test_certificate_variable_alone_turns_tls_on_when_a_node_demands_it(
+def test_proxy_uses_tls_with_only_certificate_environment_variables(
     cluster, files, start_proxy, connect, monkeypatch
 ):
     monkeypatch.setenv("SSL_CERT_FILE", str(files.authority))  # as if the system trusted it
@@ -109,7 +109,7 @@ def test_certificate_variable_alone_turns_tls_on_when_a_node_demands_it(
     assert connect(start_proxy(cluster.nodes)).ask("PING") == b"PONG"
 
 
-def test_wrong_authority_is_an_error_at_once_and_a_renewed_one_is_used(
+def test_proxy_recovers_from_a_wrong_ca_once_the_ca_file_is_replaced(
     cluster, files, start_proxy, connect, tmp_path
 ):
     authority = make_certificates(tmp_path).authority
@@ -143,7 +143,7 @@ with Cluster(1) as cluster, ProxyProcess(map(address_of, cluster.nodes), "--host
 """
 
 
-def test_client_on_another_host_is_not_trusted_and_is_shown_by_its_own_address():
+def test_remote_client_does_not_inherit_localhost_trust_through_the_proxy():
     shell = ["unshare", "--net", "sh", "-c"]
     setup = "ip link set lo up && ip address add 192.0.2.1/32 dev lo"
     if (
@@ -171,7 +171,7 @@ def node():
         yield running.nodes[0]
 
 
-def test_address_that_a_client_claims_only_takes_trust_away_and_is_logged_as_a_claim(node, connect):
+def test_client_cannot_gain_trust_by_claiming_a_proxied_address(node, connect):
     client = connect(node)
 
     assert client.ask("ONCE PROXY 127.0.0.1:1\x1b").startswith("ERR give the client's address")
@@ -181,7 +181,7 @@ def test_address_that_a_client_claims_only_takes_trust_away_and_is_logged_as_a_c
     eventually(lambda: "from=127.0.0.1:1/via/127.0.0.1:" in node.log, "it is logged")
 
 
-def test_idle_timeout_closes_the_application_too(node, start_proxy, connect):
+def test_idle_timeout_of_a_node_closes_the_proxied_client_too(node, start_proxy, connect):
     app = connect(start_proxy([node]))
     try:
         assert app.ask("CONFIG SET timeout 1") == b"OK"
@@ -191,7 +191,7 @@ def test_idle_timeout_closes_the_application_too(node, start_proxy, connect):
         connect(node).ask("CONFIG SET timeout 0")
 
 
-def test_client_without_a_login_that_a_full_node_evicts_stays_closed(start_proxy, connect):
+def test_unauthenticated_proxy_client_evicted_at_maxclients_stays_closed(start_proxy, connect):
     with Cluster(1, args=["--max-clients=4"]) as full:
         assert connect(full.nodes[0]).ask("ACL SETUSER default >secret") == b"OK"
         anonymous = connect(start_proxy(full.nodes))
@@ -203,7 +203,7 @@ def test_client_without_a_login_that_a_full_node_evicts_stays_closed(start_proxy
         assert anonymous.read() == CLOSED
 
 
-def test_kill_at_a_node_that_stays_full_is_not_undone(node, start_proxy, connect):
+def test_proxy_client_killed_at_a_node_at_maxclients_stays_closed(node, start_proxy, connect):
     proxy = start_proxy([node])
     operator, victim = connect(proxy), connect(proxy)
     victim_id = victim.ask("CLIENT ID")
@@ -218,7 +218,7 @@ def test_kill_at_a_node_that_stays_full_is_not_undone(node, start_proxy, connect
         operator.ask("CONFIG SET maxclients 8")
 
 
-def test_probe_needs_no_login_and_learns_nothing_without_the_token(node, connect):
+def test_unauthenticated_connection_probe_reveals_nothing_without_the_token(node, connect):
     token, anonymous = connect(node).ask("ONCE PROXY")[0].decode(), connect(node)
     anonymous.ask("ONCE PROXY 192.0.2.1:1")
 
@@ -228,7 +228,7 @@ def test_probe_needs_no_login_and_learns_nothing_without_the_token(node, connect
     assert anonymous.ask("ONCE NODES").startswith("DENIED")
 
 
-def test_client_that_a_full_node_refuses_is_refused_too(node, start_proxy, connect):
+def test_proxy_passes_on_the_maxclients_refusal_of_a_node(node, start_proxy, connect):
     proxy = start_proxy([node])
     while (reply := (app := connect(proxy)).ask("PING")) == b"PONG":
         pass
@@ -237,7 +237,7 @@ def test_client_that_a_full_node_refuses_is_refused_too(node, start_proxy, conne
 
 
 @pytest.mark.proof
-def test_node_of_0_8_0_serves_exactly_once(tmp_path):
+def test_proxy_writes_exactly_once_to_a_node_of_version_0_8_0(tmp_path):
     with ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older:
         link = FaultyLink(older.address("node1").port)
         with closing(link), ProxyProcess([link.address]) as proxy, Application(proxy.port) as app:

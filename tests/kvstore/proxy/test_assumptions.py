@@ -83,7 +83,7 @@ STATES = {
         "the primary",
     ],
 )
-def test_state_holds_when_a_node_dies(start_proxy, connect, victim):
+def test_proxy_preserves_connection_state_when_a_node_dies(start_proxy, connect, victim):
     with Cluster(3, args=STEADY_TIMERS) as own:
         primary = own.primary()
         nodes = sorted(own.nodes, key=lambda each: (each is primary) != ("," in victim))
@@ -102,7 +102,7 @@ def test_state_holds_when_a_node_dies(start_proxy, connect, victim):
 
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
-def test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one(
+def test_proxy_closes_a_client_that_needs_an_evicted_script_after_a_reconnect(
     app, link, direct, is_in_flight
 ):
     app.ask_all(f"EVAL {CODE} 0", *[f"EVAL return({n}.5) 0" for n in range(CONNECTION_SCRIPTS_MAX)])
@@ -121,7 +121,7 @@ def test_connection_with_too_many_scripts_ends_when_it_needs_a_forgotten_one(
 
 
 @pytest.mark.parametrize("flush", ["SCRIPT FLUSH", "SCRIPT FLUSH refused"])
-def test_script_that_the_client_has_flushed_does_not_come_back(app, link, direct, flush):
+def test_proxy_does_not_reload_a_script_that_the_client_has_flushed(app, link, direct, flush):
     app.ask_all(f"EVAL {CODE} 0", flush, "EVAL return(8) 0")
     direct.ask("SCRIPT FLUSH")  # as if the next node were another
     link.lose_reply(b"ECHO")
@@ -135,7 +135,9 @@ def test_script_that_the_client_has_flushed_does_not_come_back(app, link, direct
 @pytest.mark.parametrize(
     "lines", [["{}"], ["INCR n", "MULTI", "{}", "EXEC"]], ids=["alone", "MULTI"]
 )
-def test_script_outlasts_a_neighbor_that_never_repeats_one(app, proxy, connect, direct, lines):
+def test_proxy_keeps_a_clients_script_while_another_client_floods_the_script_cache(
+    app, proxy, connect, direct, lines
+):
     code, neighbor = f"return({len(lines)}+redis.call('INCR','calls'))", connect(proxy)
     app.ask(f"EVAL {code} 0")
     for number in range(17):
@@ -153,7 +155,7 @@ def test_script_outlasts_a_neighbor_that_never_repeats_one(app, proxy, connect, 
 
 
 @pytest.mark.parametrize("behind_count", [0, 5000], ids=["alone", "in a long pipeline"])
-def test_abandoned_write_is_fenced_counted_and_logged(
+def test_proxy_fences_the_in_flight_write_of_a_disconnected_client(
     app, link, proxy, direct, connect, behind_count
 ):
     app.ask_all("CLIENT SETINFO LIB-NAME hasty", "CLIENT SETNAME shop")
@@ -173,7 +175,7 @@ def test_abandoned_write_is_fenced_counted_and_logged(
     assert "client='shop hasty'" in proxy.log()
 
 
-def test_clients_that_close_without_reading_write_in_their_order(proxy, direct, connect):
+def test_proxy_keeps_the_write_order_of_clients_that_close_without_reading(proxy, direct, connect):
     direct.ask("CLIENT PAUSE 600000 WRITE")
     for number in range(1, 6):
         app = connect(proxy)
@@ -188,7 +190,7 @@ def test_clients_that_close_without_reading_write_in_their_order(proxy, direct, 
     assert direct.ask("LRANGE order 0 -1") == [b"1", b"2", b"3", b"4", b"5"]
 
 
-def test_half_closed_pipelines_are_executed_whole_beside_each_other(proxy, direct, connect):
+def test_proxy_executes_concurrent_half_closed_pipelines_completely(proxy, direct, connect):
     def send_and_half_close(app):
         app.send(*["INCR n"] * 1500)
         app.sock.shutdown(SHUT_WR)
@@ -204,7 +206,7 @@ def test_half_closed_pipelines_are_executed_whole_beside_each_other(proxy, direc
 
 
 @pytest.mark.parametrize("lines", [("GET long", "INCR n"), ("INCR n", "GET long")])
-def test_long_reply_beside_a_write_arrives_whole(app, link, direct, lines):
+def test_long_reply_pipelined_with_a_write_survives_a_proxy_reconnect(app, link, direct, lines):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     sent_bytes, pass_on = 0, link.on_reply
@@ -226,7 +228,7 @@ def test_long_reply_beside_a_write_arrives_whole(app, link, direct, lines):
     assert (len(replies["GET long"]), replies["INCR n"]) == (3_000_001, 1)
 
 
-def test_long_read_whose_key_has_changed_gets_a_definite_error(app, link, direct):
+def test_lost_long_reply_becomes_an_error_if_a_pipelined_write_changed_its_key(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     link.lose_reply(b"APPEND", meanwhile=lambda: eventually(is_appended, "it is executed"))
@@ -239,7 +241,9 @@ def test_long_read_whose_key_has_changed_gets_a_definite_error(app, link, direct
     assert read.startswith("ERR the reply to this read was lost") and length == 3_000_002
 
 
-def test_outage_answers_all_of_a_long_pipeline(make_link, start_proxy, connect):
+def test_proxy_answers_every_request_of_a_long_pipeline_in_an_outage(
+    make_link, start_proxy, connect
+):
     with Cluster(1) as alone:
         link = make_link(alone.nodes[0])
         app = connect(start_proxy([link], "--failover-timeout=0.5"))
@@ -253,7 +257,7 @@ def test_outage_answers_all_of_a_long_pipeline(make_link, start_proxy, connect):
         assert app.read() == CLOSED
 
 
-def test_stopping_proxy_reads_a_pipeline_with_a_write_to_its_end(app, proxy, connect):
+def test_stopping_proxy_finishes_a_partly_received_write_pipeline(app, proxy, connect):
     idle, data = connect(proxy), packed("INCR n", "INCR n")
     idle.ask("PING")
     app.sock.sendall(data[:-5])
@@ -267,7 +271,7 @@ def test_stopping_proxy_reads_a_pipeline_with_a_write_to_its_end(app, proxy, con
 
 
 @pytest.mark.exhaustive  # it waits for DRAIN_S
-def test_stopping_proxy_answers_a_write_that_it_can_not_finish(app, proxy, direct):
+def test_stopping_proxy_answers_unknown_to_a_write_that_it_cannot_finish(app, proxy, direct):
     direct.ask("CLIENT PAUSE 600000 WRITE")
     app.send("INCR n")
     direct.await_blocked()

@@ -38,7 +38,7 @@ def _plain_process(monkeypatch):
         ("--endpoints a --tls-key k", "needs --tls-cert"),
     ],
 )
-def test_wrong_argument_is_named(capsys, arguments, error):
+def test_kv_proxy_explains_an_invalid_argument(capsys, arguments, error):
     with pytest.raises(SystemExit, match="2"):
         main(arguments.split())
 
@@ -46,7 +46,7 @@ def test_wrong_argument_is_named(capsys, arguments, error):
     assert "secret" not in output
 
 
-def test_file_that_can_not_be_used_is_named(capsys, monkeypatch, tmp_path):
+def test_kv_proxy_explains_an_unusable_tls_file(capsys, monkeypatch, tmp_path):
     (tmp_path / "text").write_text("no PEM")
     monkeypatch.setenv("KV_ENDPOINTS", "127.0.0.1:1")
     monkeypatch.chdir(tmp_path)
@@ -62,7 +62,7 @@ def test_file_that_can_not_be_used_is_named(capsys, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-def test_address_that_can_not_be_used_is_named(capsys, monkeypatch, tmp_path):
+def test_kv_proxy_explains_an_unusable_listen_address(capsys, monkeypatch, tmp_path):
     (tmp_path / "text").touch()
     monkeypatch.chdir(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as taken, socket.socket(socket.AF_UNIX) as unix:
@@ -82,7 +82,9 @@ def test_address_that_can_not_be_used_is_named(capsys, monkeypatch, tmp_path):
 
 
 @pytest.mark.cluster
-def test_socket_file_replaces_a_stale_one_and_metrics_are_valid(start_proxy, tmp_path, monkeypatch):
+def test_kv_proxy_serves_on_a_unix_socket_that_replaces_a_stale_one(
+    start_proxy, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)  # a socket's path must be short
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind("s")
@@ -102,7 +104,7 @@ def test_socket_file_replaces_a_stale_one_and_metrics_are_valid(start_proxy, tmp
 
 
 @pytest.mark.cluster
-def test_proxy_that_is_its_own_endpoint_says_so(start_proxy):
+def test_proxy_pointed_at_itself_reports_that_the_endpoint_is_not_a_node(start_proxy):
     (port,) = find_free_ports(1)
     start_proxy([], f"--endpoints=127.0.0.1:{port}", f"--port={port}")
 

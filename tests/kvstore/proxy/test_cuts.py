@@ -148,7 +148,7 @@ def _uncut(node: DrivenNode, scenario: Scenario) -> Outcome:
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing(
+def test_proxy_hides_a_node_link_cut_at_any_byte_from_the_client(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """It gets the same bytes in time, stays connected, and each write or pop takes effect once."""
@@ -162,7 +162,7 @@ def test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing(
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
-def test_request_when_it_reaches_the_old_node_at_any_step_of_the_move_then_takes_effect_once(
+def test_request_delivered_late_to_the_old_node_during_failover_takes_effect_once(
     nodes: Nodes, scenario: Scenario
 ) -> None:
     """Before the fence it is executed and its reply replayed. After the fence it is refused."""
@@ -178,7 +178,7 @@ def test_request_when_it_reaches_the_old_node_at_any_step_of_the_move_then_takes
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_node_link_when_cut_again_during_the_move_then_the_client_notices_nothing(
+def test_proxy_hides_a_second_link_cut_during_failover_from_the_client(
     nodes: Nodes, scenario: Scenario, step: int
 ) -> None:
     """The second cut may strike a probe, a handshake, the restored state or ONCE RESUME.
@@ -202,7 +202,7 @@ def test_node_link_when_cut_again_during_the_move_then_the_client_notices_nothin
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", [SUBSCRIBER], ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_subscriber_when_its_node_link_is_cut_then_is_closed_after_whole_frames(
+def test_proxy_closes_a_subscriber_at_a_frame_boundary_after_a_node_link_cut(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """Only a SUBSCRIBE that was not confirmed yet is sent again."""
@@ -248,7 +248,7 @@ def _check_order(scenario: Scenario, outcome: Outcome, impatience: Impatience) -
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", WRITERS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_write_when_its_client_gives_up_at_any_cut_then_never_follows_a_later_one(
+def test_abandoned_write_never_lands_after_a_later_write_at_any_link_cut(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """The bytes that were cut off reach the node after the later write was answered."""
@@ -263,7 +263,7 @@ def test_write_when_its_client_gives_up_at_any_cut_then_never_follows_a_later_on
 
 
 @pytest.mark.parametrize("timeout_s", TIMEOUTS_S)
-def test_abandoned_write_when_the_later_one_is_half_closed_then_keeps_its_order(
+def test_abandoned_write_never_lands_after_the_write_of_a_half_closed_client(
     nodes: Nodes, timeout_s: float
 ) -> None:
     impatience = Impatience(timeout_s, "fin", resends=False, half_closes=True)
@@ -275,7 +275,7 @@ def test_abandoned_write_when_the_later_one_is_half_closed_then_keeps_its_order(
 
 @pytest.mark.parametrize("close", ["fin", "reset"])
 @pytest.mark.parametrize("step", STEPS)
-def test_abandoned_write_when_it_arrives_or_a_link_is_cut_at_any_step_of_the_fence_then_keeps_its_order(
+def test_abandoned_write_keeps_its_order_despite_faults_during_fencing(
     nodes: Nodes, close: str, step: int
 ) -> None:
     node, rng = nodes[False], random.Random(close)
@@ -301,7 +301,7 @@ IN_STEPS: Final = Scenario(  # the proxy sends these one by one
 
 @pytest.mark.parametrize("scenario", [WRITE, TRANSACTION, READ_FIRST, IN_STEPS], ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_outage_when_it_begins_at_any_byte_then_nothing_invites_the_library_to_repeat_a_write(
+def test_proxy_sends_no_retryable_error_for_an_executed_write_in_an_outage(
     nodes: Nodes, scenario: Scenario, step: int
 ) -> None:
     for cut in _cuts(_uncut(nodes[False], scenario), "outage", step * 4 - 3):
@@ -343,7 +343,7 @@ def _check_client_cut(scenario: Scenario, outcome: Outcome, cut: Cut) -> None:
 @pytest.mark.parametrize("kind", CLIENT_KINDS)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_client_link_when_cut_at_any_byte_then_only_whole_requests_take_effect(
+def test_only_complete_requests_take_effect_after_a_client_link_cut_at_any_byte(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """Each at most once. An element is back in its list unless it has reached the client's host."""
@@ -353,7 +353,7 @@ def test_client_link_when_cut_at_any_byte_then_only_whole_requests_take_effect(
             _check_client_cut(scenario, run(node, scenario, client_cuts=[cut]), cut)
 
 
-def test_client_when_silent_in_mid_request_then_is_dropped_without_the_kernel(nodes: Nodes) -> None:
+def test_proxy_drops_a_client_that_stalls_mid_request_without_a_tcp_timeout(nodes: Nodes) -> None:
     """A process that hangs on the same host causes no timeout of TCP."""
     cuts = [Cut(len(_APPEND.request) - 1, "silence")]
 

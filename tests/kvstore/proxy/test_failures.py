@@ -81,7 +81,7 @@ def proxy(link, start_proxy):
 
 
 @simulated
-def test_connection_keeps_its_state(app, link, direct):
+def test_proxy_restores_user_database_name_and_transaction_after_a_reconnect(app, link, direct):
     direct.ask("ACL SETUSER ann on >secret ~* +@all")
     app.ask_all("HELLO 3 AUTH ann secret SETNAME worker", "SELECT 2", "WATCH n", "MULTI", "INCR n")
 
@@ -92,7 +92,7 @@ def test_connection_keeps_its_state(app, link, direct):
 
 
 @simulated
-def test_watch_fails_if_its_key_changed_while_the_connection_had_no_node(app, link, direct):
+def test_exec_fails_if_a_watched_key_changed_while_the_proxy_reconnected(app, link, direct):
     app.ask("WATCH n")
     link.break_connections()
     direct.ask("SET n 5")
@@ -101,7 +101,7 @@ def test_watch_fails_if_its_key_changed_while_the_connection_had_no_node(app, li
 
 
 @simulated
-def test_client_id_still_names_the_connection_after_a_move(app, link, direct, proxy, connect):
+def test_client_id_stays_valid_after_a_proxy_reconnect(app, link, direct, proxy, connect):
     own_id = app.ask("CLIENT ID")
     link.lose_reply(b"INCR")
     assert app.ask("INCR n") == 1
@@ -114,7 +114,7 @@ def test_client_id_still_names_the_connection_after_a_move(app, link, direct, pr
 
 
 @simulated
-def test_idle_connection_comes_back_by_itself_so_that_an_operator_can_close_it(app, link, direct):
+def test_proxy_reconnects_an_idle_client_so_that_client_kill_can_reach_it(app, link, direct):
     first_id = app.ask_all("CLIENT SETNAME idle", "CLIENT ID")[1]
     link.break_connections()
 
@@ -132,7 +132,7 @@ def test_idle_connection_comes_back_by_itself_so_that_an_operator_can_close_it(a
 
 @pytest.mark.parametrize("line", ["SUBSCRIBE news", "MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
 @simulated
-def test_feed_ends_with_a_closed_connection(app, link, line):
+def test_proxy_closes_subscribers_and_monitors_when_their_node_link_breaks(app, link, line):
     app.ask(line)
 
     link.break_connections()
@@ -142,7 +142,7 @@ def test_feed_ends_with_a_closed_connection(app, link, line):
 
 @pytest.mark.parametrize("line", ["SUBSCRIBE news", "CLIENT TRACKING ON"])
 @simulated
-def test_feed_in_resp3_ends_after_the_replies_that_are_due(app, link, direct, line):
+def test_proxy_sends_pending_replies_before_closing_a_resp3_subscriber(app, link, direct, line):
     app.send("HELLO 3", line, "PING")
     while app.read() != b"PONG":
         pass
@@ -154,7 +154,7 @@ def test_feed_in_resp3_ends_after_the_replies_that_are_due(app, link, direct, li
 
 
 @simulated
-def test_reply_that_was_not_kept_becomes_unknown(app, link, direct):
+def test_proxy_answers_unknown_if_a_lost_write_reply_is_too_large_to_replay(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     link.lose_reply(b"GETDEL")
@@ -164,7 +164,7 @@ def test_reply_that_was_not_kept_becomes_unknown(app, link, direct):
 
 
 @simulated
-def test_reply_that_is_passed_on_in_parts_is_not_sent_twice(app, link, direct):
+def test_proxy_does_not_resend_a_partly_forwarded_reply(app, link, direct):
     direct.ask("SETRANGE long 30000000 x")
     app.send("GET long")
     first = app.sock.recv(100)
@@ -176,7 +176,9 @@ def test_reply_that_is_passed_on_in_parts_is_not_sent_twice(app, link, direct):
 
 
 @simulated
-def test_outage_ends_with_errors_that_say_what_may_have_happened(make_link, start_proxy, connect):
+def test_proxy_errors_in_an_outage_say_which_requests_may_have_executed(
+    make_link, start_proxy, connect
+):
     alone = Cluster.found(count=1)
     link = make_link(alone.nodes[0])
     proxy = start_proxy([link], "--failover-timeout=0.5")
@@ -196,7 +198,9 @@ def test_outage_ends_with_errors_that_say_what_may_have_happened(make_link, star
 
 
 @simulated
-def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy, connect):
+def test_proxy_sends_no_credentials_or_requests_to_a_different_cluster(
+    make_link, start_proxy, connect
+):
     own, other = (Cluster.found(count=1, name=name) for name in ("own", "other"))
     link = make_link(own.nodes[0])
     app = connect(start_proxy([link], "--failover-timeout=0.5"))
@@ -212,7 +216,7 @@ def test_other_cluster_gets_neither_a_login_nor_a_request(make_link, start_proxy
 
 
 @simulated
-def test_request_waits_for_a_cluster_that_starts_later(start_proxy, connect):
+def test_proxy_holds_a_request_until_the_cluster_has_started(start_proxy, connect):
     late = Cluster.found(count=1)
     late.nodes[0].kill()
     proxy = start_proxy(late.nodes)
@@ -231,7 +235,7 @@ def test_request_waits_for_a_cluster_that_starts_later(start_proxy, connect):
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition", "restart"])
 @simulated
-def test_connections_outlive_the_only_node_that_the_proxy_was_given(
+def test_proxy_clients_survive_the_failure_of_the_only_configured_node(
     cluster, direct, start_proxy, connect, stack, fault
 ):
     own = cluster.primary()
@@ -245,7 +249,7 @@ def test_connections_outlive_the_only_node_that_the_proxy_was_given(
 
 
 @pytest.mark.cluster
-def test_connections_outlive_the_kill_of_a_real_node(cluster, direct, start_proxy, connect):
+def test_proxy_clients_survive_the_kill_of_a_real_node(cluster, direct, start_proxy, connect):
     """This test is not simulated, so its fixtures are those of ``conftest.py``."""
     own = cluster.primary()
     check_failover(start_proxy([own]), own, lambda: cluster.kill(own), direct, connect)
@@ -285,7 +289,7 @@ def check_failover(proxy, own, fail, direct, connect):
 
 
 @simulated
-def test_sigterm_lets_requests_in_flight_finish_and_ends_the_waiting(
+def test_proxy_finishes_in_flight_writes_but_closes_blocked_clients_on_sigterm(
     cluster, direct, start_proxy, connect
 ):
     proxy = start_proxy(cluster.nodes)

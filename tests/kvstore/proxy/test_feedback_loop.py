@@ -31,7 +31,7 @@ def sampled(*values, is_sample):
         for fault in ELECTION_S
     ],
 )
-def test_one_fault_causes_one_move_and_one_handshake_for_each_connection(processes, fault):
+def test_one_node_failure_costs_each_proxy_connection_one_handshake(processes, fault):
     async def story():
         site = Site(processes, CONNECTIONS // processes)
         await site.start()
@@ -84,7 +84,7 @@ def test_clients_that_time_out_and_reconnect_do_not_prolong_the_outage(timeout_s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [sampled(count, is_sample=count == 1) for count in PROCESSES])
-def test_overload_alone_causes_no_move(processes):
+def test_overload_alone_causes_no_proxy_failover(processes):
     async def story():
         site = Site(processes, CONNECTIONS // processes)
         await site.start()
@@ -102,7 +102,7 @@ def test_overload_alone_causes_no_move(processes):
 
 @pytest.mark.parametrize("has_older_nodes", [False, True])
 @pytest.mark.parametrize("fault", ["freeze", "cut off"])
-def test_node_that_can_not_serve_is_left_after_two_timeouts(fault, has_older_nodes):
+def test_proxy_leaves_an_unresponsive_node_after_two_silence_timeouts(fault, has_older_nodes):
     async def story():
         site = Site(1, 10, has_older_nodes=has_older_nodes)
         await site.start()
@@ -117,7 +117,7 @@ def test_node_that_can_not_serve_is_left_after_two_timeouts(fault, has_older_nod
     simulate(story)
 
 
-def test_requests_move_in_the_order_in_which_they_began_to_wait():
+def test_proxy_fails_requests_over_in_arrival_order():
     async def story():
         site = Site(1, 200)
         await site.start()
@@ -134,7 +134,7 @@ def test_requests_move_in_the_order_in_which_they_began_to_wait():
     simulate(story)
 
 
-def test_secondary_that_waits_for_an_election_is_not_left():
+def test_proxy_stays_at_a_secondary_that_waits_for_an_election():
     async def story():
         site = Site(1, 10)
         await site.start()
@@ -149,7 +149,7 @@ def test_secondary_that_waits_for_an_election_is_not_left():
     simulate(story)
 
 
-def test_working_connections_stay_if_only_the_detector_can_not_reconnect():
+def test_proxy_keeps_working_connections_if_only_its_failure_detector_cannot_connect():
     async def story():
         site = Site(1, 10)
         await site.start()
@@ -167,7 +167,7 @@ def test_working_connections_stay_if_only_the_detector_can_not_reconnect():
     simulate(story)
 
 
-def test_node_that_is_known_to_be_silent_is_not_chosen():
+def test_proxy_does_not_fail_over_to_a_node_known_to_be_unresponsive():
     async def story():
         site = Site(1, 10)
         await site.start()
@@ -186,7 +186,7 @@ def test_node_that_is_known_to_be_silent_is_not_chosen():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "acb", "bac", "bca", "cab", "cba"])
-def test_rolling_restart_moves_a_proxy_twice_at_most(order):
+def test_rolling_restart_causes_at_most_two_proxy_failovers(order):
     async def story():
         site = Site(1, 50)
         await site.start()
@@ -205,9 +205,7 @@ def test_rolling_restart_moves_a_proxy_twice_at_most(order):
 
 
 @pytest.mark.parametrize(("outage_s", "is_logged"), [(2, False), (6, True)])
-def test_monitor_dials_each_node_once_in_an_outage_and_logs_only_a_long_one(
-    caplog, outage_s, is_logged
-):
+def test_proxy_health_monitor_dials_each_node_only_once_in_an_outage(caplog, outage_s, is_logged):
     async def story():
         site = Site(1, 1)
         await site.start()

@@ -226,7 +226,7 @@ def subscribers_of_all_kinds(connect, channels):
 @pytest.mark.parametrize(
     "stops_count", [1, pytest.param(4, marks=pytest.mark.exhaustive)], ids=["one", "rolling"]
 )
-def test_subscribers_when_their_node_stops_then_get_each_message_once(
+def test_proxied_subscribers_get_each_message_once_across_a_graceful_node_stop(
     stack, start_proxy, connect, pool, traffic, stops_count
 ):
     cluster = stack.enter_context(Cluster(3, args=[EVENTS]))
@@ -265,7 +265,7 @@ def test_subscribers_when_their_node_stops_then_get_each_message_once(
 
 
 @pytest.mark.exhaustive
-def test_hundreds_of_subscribers_move_over_tls(
+def test_hundreds_of_proxied_subscribers_survive_a_graceful_node_stop_over_tls(
     stack,
     start_proxy,
     connect,
@@ -289,7 +289,7 @@ def test_hundreds_of_subscribers_move_over_tls(
 
 
 @pytest.mark.exhaustive
-def test_subscriber_that_reads_nothing_meanwhile_gets_each_message_once(
+def test_lagging_subscriber_gets_each_message_once_across_a_graceful_node_stop(
     stack, start_proxy, connect
 ):
     """It lags by more than the sockets hold, so the stopping node still has some of its messages."""
@@ -308,7 +308,7 @@ def test_subscriber_that_reads_nothing_meanwhile_gets_each_message_once(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["lost reply", "refused once", "restarted", "revoked"])
-def test_subscriber_when_the_next_node_fails_it_then_misses_nothing_or_is_closed(
+def test_subscriber_misses_no_message_or_is_closed_if_its_handover_fails(
     stack, start_proxy, connect, make_link, fault
 ):
     cluster = stack.enter_context(Cluster(3))
@@ -344,7 +344,9 @@ def test_subscriber_when_the_next_node_fails_it_then_misses_nothing_or_is_closed
 
 
 @pytest.mark.exhaustive
-def test_other_feeds_and_subscribers_of_a_killed_node_are_closed(stack, start_proxy, connect):
+def test_proxy_closes_monitors_on_a_node_stop_and_subscribers_on_a_node_crash(
+    stack, start_proxy, connect
+):
     cluster = stack.enter_context(Cluster(3))
     proxy = start_proxy(cluster.nodes)
     subscriber, others = connect(proxy), [connect(proxy) for _ in range(3)]
@@ -363,7 +365,9 @@ def test_other_feeds_and_subscribers_of_a_killed_node_are_closed(stack, start_pr
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_subscribers_of_the_library_get_each_message_once(stack, pool, traffic, protocol):
+def test_client_library_subscribers_get_each_message_once_across_a_graceful_node_stop(
+    stack, pool, traffic, protocol
+):
     cluster = stack.enter_context(Cluster(3))
     got: list[list[bytes]] = [[], []]
     is_over = threading.Event()

@@ -86,7 +86,7 @@ def moves() -> list[str]:
 
 @pytest.mark.parametrize("driver", ["proxy", "library"])
 @simulated
-def test_write_when_primaries_hang_in_turn_then_each_time_it_waits_under_a_second(driver) -> None:
+def test_write_waits_under_a_second_each_time_a_primary_hangs(driver) -> None:
     """The application is at the primary, so both failure detectors have to be quick."""
     cluster = Cluster.found()
     client = connect(cluster, driver)
@@ -107,7 +107,7 @@ def test_write_when_primaries_hang_in_turn_then_each_time_it_waits_under_a_secon
 @pytest.mark.parametrize("fault", ["frozen", "cut_off"])
 @pytest.mark.parametrize("stall_s", [0, 0.45, 0.7])
 @simulated
-def test_failover_after_one_stall_ends_before_a_client_resends(driver, fault, stall_s) -> None:
+def test_failover_takes_under_a_second_even_after_an_earlier_stall(driver, fault, stall_s) -> None:
     cluster = Cluster.found()
     client = connect(cluster, driver)
 
@@ -127,7 +127,7 @@ def test_failover_after_one_stall_ends_before_a_client_resends(driver, fault, st
 
 
 @simulated
-def test_blip_causes_no_failover_if_that_would_lose_writes() -> None:
+def test_short_stall_causes_no_failover_with_async_replication() -> None:
     cluster = Cluster.found("--replication=async")
     primary = cluster.primary()
     primary.call("SET", "k", 1)
@@ -140,7 +140,7 @@ def test_blip_causes_no_failover_if_that_would_lose_writes() -> None:
 
 
 @simulated
-def test_stall_moves_no_subscriber_and_repeats_no_message(pool_flags) -> None:
+def test_short_node_stall_neither_drops_a_subscriber_nor_repeats_a_message(pool_flags) -> None:
     cluster = Cluster.found("--early-failover=no")
     start_proxy(cluster, *pool_flags)
     subscriber, publisher, counter = (Connection(PROXY_ADDRESS) for _ in range(3))
@@ -160,7 +160,7 @@ def test_stall_moves_no_subscriber_and_repeats_no_message(pool_flags) -> None:
 
 @pytest.mark.parametrize("cause", ["noise", "option"])
 @simulated
-def test_stall_moves_nobody_if_delays_or_the_operator_have_lengthened_the_wait(
+def test_proxy_tolerates_a_stall_after_jitter_or_with_a_longer_silence_timeout(
     pool_flags, cause
 ) -> None:
     cluster = Cluster.found("--early-failover=no")
@@ -194,7 +194,7 @@ def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs(pool_flags) -> No
 
 
 @simulated
-def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_address(
+def test_proxy_redials_if_a_load_balancer_routes_it_to_a_dead_machine(
     pool_flags,
 ) -> None:
     cluster = Cluster.found()
@@ -215,7 +215,7 @@ def test_connection_that_a_load_balancer_leads_to_a_dead_machine_tries_another_a
 
 @pytest.mark.parametrize("is_redirected", [False, True])
 @simulated
-def test_cache_does_not_begin_at_a_secondary_that_refuses_its_reads(
+def test_proxy_starts_client_tracking_away_from_a_secondary_that_refuses_reads(
     pool_flags, is_redirected
 ) -> None:
     cluster = Cluster.found("--secondaries=refuse")
@@ -237,7 +237,7 @@ def test_cache_does_not_begin_at_a_secondary_that_refuses_its_reads(
 
 
 @simulated
-def test_cache_with_readonly_stays_at_its_secondary(pool_flags) -> None:
+def test_proxy_keeps_a_readonly_tracking_client_at_its_secondary(pool_flags) -> None:
     cluster = Cluster.found("--secondaries=refuse")
     secondary = next(node for node in cluster.nodes if node is not cluster.primary())
     start_proxy(cluster, *pool_flags, endpoints="{}:{}".format(*secondary.address))
@@ -249,7 +249,7 @@ def test_cache_with_readonly_stays_at_its_secondary(pool_flags) -> None:
 
 
 @simulated
-def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends(
+def test_tracking_redirect_target_stays_at_its_node_or_is_closed(
     pool_flags,
 ) -> None:
     cluster = Cluster.found("--early-failover=no")
@@ -271,7 +271,7 @@ def test_connection_that_gets_the_invalidations_of_another_stays_with_it_or_ends
 
 
 @simulated
-def test_read_that_has_waited_for_a_leaver_does_not_exempt_the_next_write_from_waiting(
+def test_proxy_orders_a_write_after_an_abandoned_write_even_after_a_fenced_read(
     pool_flags,
 ) -> None:
     cluster = Cluster.found()
@@ -293,7 +293,7 @@ def test_read_that_has_waited_for_a_leaver_does_not_exempt_the_next_write_from_w
 
 
 @simulated
-def test_write_that_has_timed_out_is_visible_to_the_next_read_or_never_happens() -> None:
+def test_timed_out_write_is_visible_to_the_next_read_or_never_happens() -> None:
     cluster = Cluster.found()
     nodes = sorted(cluster.nodes, key=lambda each: each is cluster.primary())
     url = "redis://" + ",".join("{}:{}".format(*each.address) for each in nodes)
@@ -311,7 +311,7 @@ def test_write_that_has_timed_out_is_visible_to_the_next_read_or_never_happens()
 
 
 @simulated
-def test_fence_between_client_caching_and_its_read_leaves_the_key_tracked() -> None:
+def test_fence_between_client_caching_yes_and_get_leaves_the_key_tracked() -> None:
     (node,) = Cluster.found(count=1).nodes
     cache = Connection(node.address, timeout_s=5)
     cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "OPTIN")])

@@ -43,11 +43,11 @@ def peak_mib(proxy) -> float:
     return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) / 1024
 
 
-def test_idle_proxy_is_small(proxy):
+def test_idle_proxy_uses_little_memory(proxy):
     assert peak_mib(proxy) <= 30
 
 
-def test_client_that_never_reads_is_held_at_its_share_and_others_are_served(proxy, direct, connect):
+def test_proxy_bounds_the_memory_of_a_client_that_never_reads(proxy, direct, connect):
     direct.ask("SETRANGE long 100000 x")
     idle_mib, flooder, data = peak_mib(proxy), connect(proxy), packed("GET long") * 50_000
     flooder.sock.setblocking(False)
@@ -72,7 +72,7 @@ def test_pipeline_that_is_sent_before_any_reply_is_read_does_not_deadlock(proxy,
     assert app.ask_all(*[f"ECHO {value}"] * 4000) == [value.encode()] * 4000
 
 
-def test_longest_value_takes_no_memory_to_read_and_a_few_copies_to_write(proxy, direct, connect):
+def test_proxy_streams_a_huge_get_and_makes_few_copies_of_a_huge_set(proxy, direct, connect):
     idle_mib, app, value = peak_mib(proxy), connect(proxy), "x" * (64 * MIB - 100)
     direct.ask(f"SETRANGE long {len(value)} x")
 
@@ -84,7 +84,7 @@ def test_longest_value_takes_no_memory_to_read_and_a_few_copies_to_write(proxy, 
 
 
 @pytest.mark.parametrize("count", [1000, pytest.param(5000, marks=pytest.mark.exhaustive)])
-def test_idle_connections_take_little(proxy, connect, count):
+def test_idle_proxy_connections_use_little_memory(proxy, connect, count):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < 11_000:
         pytest.skip("too few open files")

@@ -85,7 +85,7 @@ def site(stack):
 
 
 @simulated
-def test_many_clients_share_a_few_connections(site):
+def test_proxy_pool_serves_many_clients_over_a_few_connections(site):
     apps = [site.connect(ANN, "SELECT 1") for _ in range(50)]
 
     assert [app.ask("INCR n") for app in apps] == [*range(1, 51)]
@@ -104,7 +104,7 @@ def test_many_clients_share_a_few_connections(site):
     ids=["none", "phpredis", "redis-py"],
 )
 @simulated
-def test_client_that_connects_for_one_request_needs_no_new_connection(site, handshake):
+def test_proxy_pool_opens_no_new_node_connection_for_short_lived_clients(site, handshake):
     def visit() -> None:
         with site.connect(*handshake) as app:
             assert app.ask("CLIENT MAINT_NOTIFICATIONS ON").startswith("ERR unknown subcommand")
@@ -121,7 +121,7 @@ def test_client_that_connects_for_one_request_needs_no_new_connection(site, hand
 
 
 @simulated
-def test_clients_that_all_come_at_once_do_not_all_dial(site):
+def test_proxy_pool_does_not_dial_once_per_client_in_a_burst(site):
     apps = [site.connect() for _ in range(100)]
     before = site.count_accepted()
 
@@ -133,7 +133,7 @@ def test_clients_that_all_come_at_once_do_not_all_dial(site):
 
 
 @simulated
-def test_nobody_waits_for_blocked_borrowers_and_the_pool_shrinks_afterwards(site):
+def test_blocked_pops_do_not_starve_other_clients_of_the_proxy_pool(site):
     app, workers = site.connect("PING"), [site.connect("PING") for _ in range(30)]
     for worker in workers:
         worker.send("BLPOP jobs 3")
@@ -151,7 +151,7 @@ def test_nobody_waits_for_blocked_borrowers_and_the_pool_shrinks_afterwards(site
 
 
 @simulated
-def test_pool_has_nothing_left_after_its_clients_have_gone(site):
+def test_proxy_pool_closes_its_connections_after_all_clients_have_left(site):
     for app in [site.connect(login, f"SELECT {n}") for login in (ANN, BOB) for n in (1, 1, 2)]:
         app.sock.close()
 
@@ -163,7 +163,7 @@ def test_pool_has_nothing_left_after_its_clients_have_gone(site):
 
 @pytest.mark.parametrize("fault", ["kill", "hang"])
 @simulated
-def test_failover_moves_only_a_few_connections(site, fault):
+def test_proxy_pool_reconnects_only_a_few_connections_in_a_failover(site, fault):
     apps = [site.connect(ANN, f"SET {number} 0") for number in range(60)]
     time.sleep(1)
 
@@ -196,7 +196,7 @@ def test_waiting_clients_get_an_error_after_the_failover_timeout(stack):
 
 
 @simulated
-def test_reply_of_a_client_that_has_left_reaches_no_other(site):
+def test_proxy_pool_never_gives_a_disconnected_clients_reply_to_another_client(site):
     leaver, other = site.connect("SET mine secret"), site.connect("SET yours public")
     assert leaver.ask("PING") == b"PONG"
     site.admin.ask("CLIENT PAUSE 1000 ALL")
@@ -210,7 +210,7 @@ def test_reply_of_a_client_that_has_left_reaches_no_other(site):
 
 
 @simulated
-def test_element_for_a_worker_that_has_left_reaches_no_other(site):
+def test_proxy_pool_never_gives_a_disconnected_clients_blpop_element_to_another(site):
     leaver, other = site.connect("PING"), site.connect("SET yours public")
     leaver.send("BLPOP mine 0")
     site.admin.await_blocked(1)
@@ -223,7 +223,7 @@ def test_element_for_a_worker_that_has_left_reaches_no_other(site):
 
 
 @simulated
-def test_hello_names_no_shared_connection(site):
+def test_hello_does_not_reveal_the_id_of_a_pooled_connection(site):
     def ask_id(line: str) -> int:
         reply = site.connect().ask(line)
         return reply[reply.index(b"id") + 1]
@@ -234,7 +234,7 @@ def test_hello_names_no_shared_connection(site):
 
 
 @simulated
-def test_clients_keep_their_own_user_database_and_protocol(site):
+def test_pooled_clients_keep_their_own_user_database_and_protocol(site):
     profiles = [
         (login, database, protocol)
         for login in ("AUTH default any", ANN, BOB)
@@ -255,7 +255,7 @@ def test_clients_keep_their_own_user_database_and_protocol(site):
 
 @pytest.mark.parametrize("is_pipelined", [False, True])
 @simulated
-def test_failed_login_leaves_a_client_with_its_former_user(site, is_pipelined):
+def test_failed_auth_leaves_a_pooled_client_with_its_former_user(site, is_pipelined):
     """The login is tried on a connection that others have opened with that very password."""
     ann, bob = site.connect(ANN, "PING"), site.connect(BOB, "PING")
     site.admin.ask("ACL SETUSER ann <secret >new")
@@ -273,7 +273,7 @@ def test_failed_login_leaves_a_client_with_its_former_user(site, is_pipelined):
 
 
 @simulated
-def test_setting_in_a_pipeline_or_a_transaction_reaches_no_other_client(site):
+def test_select_in_a_pipeline_or_transaction_affects_no_other_pooled_client(site):
     site.admin.ask_all("SET place 0", "SELECT 1", "SET place 1")
     piped, queued, other = (site.connect("PING") for _ in range(3))
 
@@ -286,7 +286,7 @@ def test_setting_in_a_pipeline_or_a_transaction_reaches_no_other_client(site):
 
 @pytest.mark.parametrize(("key", "outcome"), [("n", None), ("other", [1])])
 @simulated
-def test_watch_holds_while_other_clients_work(site, key, outcome):
+def test_watch_works_while_other_clients_share_the_proxy_pool(site, key, outcome):
     watcher, other = site.connect("WATCH n"), site.connect()
 
     assert other.ask_all("MULTI", f"SET {key} 5", "EXEC") == [b"OK", b"QUEUED", [b"OK"]]
@@ -298,7 +298,7 @@ def test_watch_holds_while_other_clients_work(site, key, outcome):
 
 @pytest.mark.parametrize("line", ["MULTI", "WATCH n"])
 @simulated
-def test_transaction_of_a_client_that_has_left_concerns_no_other(site, line):
+def test_abandoned_transaction_affects_no_other_pooled_client(site, line):
     other = site.connect("PING")
     site.connect(line).sock.close()
     time.sleep(0.1)
@@ -323,7 +323,7 @@ def test_transaction_of_a_client_that_has_left_concerns_no_other(site, line):
     ],
 )
 @simulated
-def test_client_with_lasting_state_keeps_its_connection(site, line, reason):
+def test_proxy_pool_pins_a_connection_to_a_stateful_client(site, line, reason):
     app = site.connect("RPUSH jobs job")
 
     app.ask(line)
@@ -338,7 +338,7 @@ def test_client_with_lasting_state_keeps_its_connection(site, line, reason):
 
 
 @simulated
-def test_removed_password_admits_nobody_new_and_ends_no_connection(site):
+def test_removed_password_rejects_new_pooled_clients_but_keeps_existing_ones(site):
     apps = [site.connect(ANN, "PING") for _ in range(6)]
     site.admin.ask("ACL SETUSER ann <secret >new")
     time.sleep(IDLE_S + 1)
@@ -354,7 +354,7 @@ def test_removed_password_admits_nobody_new_and_ends_no_connection(site):
 
 
 @simulated
-def test_new_password_shuts_out_new_clients_but_no_earlier_one(site):
+def test_new_default_password_rejects_new_pooled_clients_but_keeps_existing_ones(site):
     apps = [site.connect("PING") for _ in range(3)]
     site.admin.ask("ACL SETUSER default >secret")
     time.sleep(0.5)
@@ -367,7 +367,7 @@ def test_new_password_shuts_out_new_clients_but_no_earlier_one(site):
 
 
 @simulated
-def test_wrong_password_fails_once_at_the_nodes(site):
+def test_wrong_password_through_the_proxy_pool_counts_once_in_the_acl_log(site):
     site.connect(ANN)
 
     assert site.connect().ask("AUTH ann wrong").startswith("WRONGPASS")
@@ -379,7 +379,9 @@ def test_wrong_password_fails_once_at_the_nodes(site):
 @pytest.mark.parametrize("line", ["CLIENT KILL USER ann", "ACL DELUSER ann"])
 @pytest.mark.parametrize("is_after_failover", [False, True])
 @simulated
-def test_kill_of_a_user_reaches_clients_that_hold_no_connection(site, line, is_after_failover):
+def test_client_kill_user_closes_pooled_clients_without_a_node_connection(
+    site, line, is_after_failover
+):
     anns = [site.connect(ANN, f"SELECT {number % 2}") for number in range(6)]
     bobs = [site.connect(BOB, "PING") for _ in range(2)]
     if is_after_failover:
@@ -393,7 +395,7 @@ def test_kill_of_a_user_reaches_clients_that_hold_no_connection(site, line, is_a
 
 
 @simulated
-def test_kill_of_a_user_reaches_its_clients_after_a_long_outage(stack):
+def test_client_kill_user_closes_pooled_clients_after_a_long_outage(stack):
     site = Site(stack, proxy_flags=["--failover-timeout=3"])
     app = site.connect(ANN, "PING")
     time.sleep(1)
@@ -409,7 +411,7 @@ def test_kill_of_a_user_reaches_its_clients_after_a_long_outage(stack):
 
 
 @simulated
-def test_idle_timeout_spares_a_client_that_works_under_a_watch(site):
+def test_idle_timeout_spares_an_active_pooled_client_with_a_watch(site):
     worker, idler = site.connect(ANN, "PING"), site.connect(ANN, "PING")
     site.admin.ask("CONFIG SET timeout 2")
     worker.ask("WATCH k")
@@ -423,7 +425,7 @@ def test_idle_timeout_spares_a_client_that_works_under_a_watch(site):
 
 @pytest.mark.parametrize("obstacle", ["full nodes", "removed password"])
 @simulated
-def test_clients_that_get_no_new_connection_wait_for_a_transaction_to_end(stack, obstacle):
+def test_pooled_clients_wait_for_a_free_connection_if_the_pool_cannot_grow(stack, obstacle):
     site = Site(stack, "--max-clients=40")
     watcher, *others = (site.connect(ANN, "PING") for _ in range(6))
     time.sleep(IDLE_S + 2)
@@ -445,7 +447,7 @@ def test_clients_that_get_no_new_connection_wait_for_a_transaction_to_end(stack,
 
 
 @simulated
-def test_idle_timeout_of_the_nodes_ends_only_a_login_whose_clients_are_all_idle(site):
+def test_idle_timeout_closes_pooled_clients_only_if_all_of_that_user_are_idle(site):
     anns, bobs = ([site.connect(login, "PING") for _ in range(3)] for login in (ANN, BOB))
     site.admin.ask("CONFIG SET timeout 2")
 
@@ -457,7 +459,7 @@ def test_idle_timeout_of_the_nodes_ends_only_a_login_whose_clients_are_all_idle(
 
 
 @simulated
-def test_open_connections_go_on_when_the_nodes_take_no_more(stack):
+def test_pooled_clients_keep_working_when_the_nodes_reach_maxclients(stack):
     site = Site(stack, "--max-clients=40")
     apps = [site.connect(ANN, "PING") for _ in range(20)]
     for node in site.cluster.nodes:
@@ -475,7 +477,7 @@ def test_open_connections_go_on_when_the_nodes_take_no_more(stack):
 
 
 @simulated
-def test_script_follows_its_client_to_a_connection_at_another_node(site):
+def test_evalsha_of_a_pooled_client_works_after_a_failover(site):
     sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
     app, other = site.connect(), site.connect("PING")
     app.sock.sendall(b"*3\r\n$4\r\nEVAL\r\n$8\r\nreturn 1\r\n$1\r\n0\r\n")
@@ -490,7 +492,7 @@ def test_script_follows_its_client_to_a_connection_at_another_node(site):
 
 @pytest.mark.parametrize("is_in_transaction", [False, True])
 @simulated
-def test_wait_covers_a_write_on_an_earlier_connection(site, is_in_transaction):
+def test_wait_covers_a_write_sent_on_another_pooled_connection(site, is_in_transaction):
     app = site.connect("PING")
     with site.cluster.secondaries()[1].frozen():
         assert app.ask("SET k v") == b"OK"
@@ -504,7 +506,7 @@ def test_wait_covers_a_write_on_an_earlier_connection(site, is_in_transaction):
 
 
 @simulated
-def test_client_reads_its_own_writes_with_asynchronous_replication(stack):
+def test_pooled_client_reads_its_own_writes_with_asynchronous_replication(stack):
     site = Site(stack, "--replication=async")
     app = site.connect()
 
@@ -515,7 +517,7 @@ def test_client_reads_its_own_writes_with_asynchronous_replication(stack):
 
 
 @simulated
-def test_new_client_can_send_a_request_that_needs_a_login_for_its_size(site):
+def test_new_pooled_client_can_exceed_the_unauthenticated_request_size_limit(site):
     site.connect("PING")
     value = "x" * 200_000
 
@@ -590,7 +592,7 @@ class Visitor:
     ],
 )
 @simulated
-def test_each_client_gets_its_own_replies_whoever_comes_and_goes(site, fault, plan):
+def test_each_pooled_client_gets_its_own_replies_despite_churn_and_failover(site, fault, plan):
     site.admin.ask_all("SET place 0", "SELECT 1", "SET place 1")
     visitors = [Visitor(site, number, plan, history.now_s + 4) for number in range(12)]
     time.sleep(1.5)

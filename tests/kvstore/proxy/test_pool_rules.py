@@ -15,7 +15,7 @@ def request(line: str) -> tuple[bytes, bytes]:
     return words[0].upper(), pack(*words)
 
 
-def test_each_command_on_keys_leaves_its_connection_free_unless_it_takes_a_job():
+def test_key_commands_other_than_queue_pops_do_not_pin_a_pooled_connection():
     """Add a new command to ``STATELESS``. Otherwise its clients would keep their connections."""
     for name, spec in registry.COMMANDS.items():
         if spec.is_for_store and name not in ("ONCE", "SESSION"):
@@ -28,11 +28,11 @@ def test_proxy_lists_no_command_that_the_node_lacks():
 
 
 @pytest.mark.parametrize("line", ["SELECT", "SELECT x", "HELLO 3 AUTH ann", "CLIENT", "GET k"])
-def test_malformed_setting_predicts_nothing(line):
+def test_proxy_predicts_no_connection_state_from_a_malformed_select_or_hello(line):
     assert predict_state(ConnectionState(0), request(line)) is None
 
 
-def test_prediction_leaves_the_present_state_alone():
+def test_predicting_the_connection_state_does_not_mutate_the_current_one():
     state = ConnectionState(0)
 
     predicted = predict_state(state, request("hello 3 auth ann secret"))

@@ -39,7 +39,7 @@ def app(proxy, direct, connect):
     return connect(proxy)
 
 
-def test_secondary_looks_like_a_master_without_replicas(app):
+def test_proxy_presents_a_secondary_as_a_master_without_replicas(app):
     assert app.ask("ROLE")[::2] == [b"master", []]
     assert b"role:master\r\nconnected_slaves:0\r\n" in app.ask("INFO replication")
     assert app.ask("HELLO 2")[8:12] == [b"mode", b"standalone", b"role", b"master"]
@@ -50,7 +50,7 @@ def test_secondary_looks_like_a_master_without_replicas(app):
 
 
 @pytest.mark.parametrize("line", ["once hello", "PSYNC ? -1", "SYNC", "REPLCONF ACK 1", "BACKUP"])
-def test_command_that_is_not_passed_on_is_refused_in_order_and_aborts_a_transaction(app, line):
+def test_command_refused_by_the_proxy_gets_an_in_order_error_that_aborts_multi(app, line):
     first, refusal, last = app.ask_all("INCR n", line, "INCR n")
     *_, queued, aborted = app.ask_all("MULTI", "INCR n", line, "EXEC")
 
@@ -59,14 +59,14 @@ def test_command_that_is_not_passed_on_is_refused_in_order_and_aborts_a_transact
     assert (queued, aborted.split()[0]) == (refusal, "EXECABORT")
 
 
-def test_manager_that_is_given_the_proxy_asks_for_a_node(app):
+def test_cluster_manager_pointed_at_the_proxy_asks_for_a_node_address(app):
     app.sock.sendall(b"STATUS\n")
 
     with pytest.raises(ValueError, match="kv-proxy or Redis: give the address of a node"):
         parse_reply(app.sock.recv(100))
 
 
-def test_kvstore_redis_takes_it_for_plain_redis(proxy, direct):
+def test_client_library_treats_the_proxy_as_plain_redis(proxy, direct):
     with Redis(host="localhost", port=proxy.port) as client, pytest.warns(NotExactlyOnceWarning):
         assert client.incr("n") == 1
 
@@ -111,7 +111,7 @@ def test_kvstore_redis_takes_it_for_plain_redis(proxy, direct):
     ],
     ids=lambda data: repr(data[:60]),
 )
-def test_half_closed_client_gets_the_same_bytes_and_effects_as_at_a_node(
+def test_half_closed_client_gets_the_same_replies_from_the_proxy_as_from_a_node(
     cluster, proxy, direct, connect, data
 ):
     def outcome(server):
@@ -137,7 +137,9 @@ def test_subscriber_in_resp3_writes_and_pops_between_its_messages(app, direct):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_read_of_new_entries_gets_only_those(app, direct, protocol):
+def test_blocking_xread_from_dollar_returns_only_new_entries_through_the_proxy(
+    app, direct, protocol
+):
     direct.ask_all("XADD old 5-1 f old", "XADD $ 1-1 f old", "SET text x")
     app.ask(f"HELLO {protocol}")
     assert app.ask("XREAD BLOCK 0 STREAMS old text $ $").startswith("WRONGTYPE")
@@ -152,7 +154,7 @@ def test_read_of_new_entries_gets_only_those(app, direct, protocol):
     assert (first, "fresh" in str(entries), "old" in str(entries), last) == (1, True, False, 2)
 
 
-def test_reply_of_the_proxy_waits_for_the_end_of_a_long_message(app, direct):
+def test_proxy_answers_quit_only_after_a_long_pubsub_message_is_complete(app, direct):
     message = "x" * 16_000_000
     app.ask("SUBSCRIBE news")
     direct.ask(f"PUBLISH news {message}")
@@ -164,7 +166,7 @@ def test_reply_of_the_proxy_waits_for_the_end_of_a_long_message(app, direct):
 
 
 @pytest.mark.skipif(not which("redis-cli"), reason="apt-get install redis-tools")
-def test_redis_cli_loads_a_pipe(proxy, direct):
+def test_redis_cli_pipe_mode_works_through_the_proxy(proxy, direct):
     command = ["redis-cli", "-p", str(proxy.port), "--pipe"]
 
     output = subprocess.run(
@@ -175,7 +177,7 @@ def test_redis_cli_loads_a_pipe(proxy, direct):
     assert direct.ask("GET n") == b"5000"
 
 
-def test_short_connections_share_a_session(proxy, link, direct, connect):
+def test_consecutive_proxy_clients_reuse_one_exactly_once_session(proxy, link, direct, connect):
     link.received.clear()
     for count in range(1, 4):
         assert connect(proxy).ask_all("INCR n", "QUIT") == [count, b"OK"]
@@ -200,7 +202,7 @@ CLOSERS = {
 
 @pytest.mark.parametrize("doing", ["", "BLPOP queue 0"])
 @pytest.mark.parametrize("how", CLOSERS)
-def test_connection_that_an_operator_closes_stays_closed(app, direct, how, doing):
+def test_proxy_does_not_reconnect_a_client_that_an_operator_has_killed(app, direct, how, doing):
     direct.ask("ACL SETUSER ann on >secret ~* +@all")
     eventually(
         lambda: app.ask_all("AUTH ann secret", "CLIENT SETNAME victim") == [b"OK"] * 2, "login"
@@ -214,7 +216,7 @@ def test_connection_that_an_operator_closes_stays_closed(app, direct, how, doing
     assert app.read() == CLOSED
 
 
-def test_kill_of_more_connections_than_one_probe_names_closes_all(
+def test_client_kill_closes_all_proxy_clients_beyond_the_probe_batch_size(
     proxy, direct, connect, pool_flags
 ):
     direct.ask("ACL SETUSER many on >secret +ping")
@@ -241,7 +243,7 @@ def test_client_that_kills_itself_gets_no_further_request_executed(app, direct):
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_client_that_leaves_while_it_waits_takes_no_element(app, direct, is_reset):
+def test_proxy_client_that_disconnects_during_blpop_consumes_no_element(app, direct, is_reset):
     app.send("BLPOP queue 0")
     direct.await_blocked()
     app.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_reset, 0))
@@ -252,9 +254,7 @@ def test_client_that_leaves_while_it_waits_takes_no_element(app, direct, is_rese
     assert direct.ask("BLPOP queue 0") == [b"queue", b"job"]
 
 
-def test_element_that_was_read_stays_taken_when_its_client_closes_with_a_reset(
-    proxy, direct, connect
-):
+def test_delivered_blpop_element_is_not_requeued_after_a_client_reset(proxy, direct, connect):
     """As Jedis closes."""
     direct.ask("RPUSH queue a b c")
     for element in (b"a", b"b", b"c"):
@@ -267,7 +267,7 @@ def test_element_that_was_read_stays_taken_when_its_client_closes_with_a_reset(
     assert direct.ask("LLEN queue") == 0
 
 
-def test_long_element_goes_back_if_its_client_leaves_before_it_has_arrived(app, direct):
+def test_long_blpop_element_is_requeued_if_the_client_disconnects_mid_reply(app, direct):
     direct.ask(f"RPUSH queue {'x' * 16_000_000}")
     app.send("BLPOP queue 0")
     app.sock.recv(1)

@@ -98,9 +98,7 @@ def manager(stack, node, pool_flags, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("restarts", [1, pytest.param(30, marks=pytest.mark.exhaustive)])
-def test_restart_gives_new_connections_no_error_and_closes_pooled_ones_between_requests(
-    manager, node, restarts, pool_flags
-):
+def test_proxy_restart_with_inherited_sockets_loses_no_request(manager, node, restarts, pool_flags):
     port, path, is_over = manager.hold(), manager.hold("s"), threading.Event()
     names = [f"{name}{restarts}{len(pool_flags)}" for name in ("tcp", "unix", "pooled")]
     counts = dict.fromkeys(names, 0)
@@ -154,7 +152,7 @@ def test_restart_gives_new_connections_no_error_and_closes_pooled_ones_between_r
         assert [int(direct.ask(f"GET {key}")) for key in names] == [*counts.values()]
 
 
-def test_inherited_sockets_stand_in_for_the_flags_that_name_them(manager, tmp_path):
+def test_proxy_uses_inherited_sockets_for_matching_listen_flags(manager, tmp_path):
     port, http_port, path = manager.hold(), manager.hold(), manager.hold("s")
     with Application(port) as queued:
         queued.send("PING")
@@ -169,7 +167,7 @@ def test_inherited_sockets_stand_in_for_the_flags_that_name_them(manager, tmp_pa
     assert (tmp_path / path).is_socket()
 
 
-def test_flags_that_name_other_addresses_still_open_them(manager, tmp_path):
+def test_proxy_opens_listen_addresses_that_no_inherited_socket_covers(manager, tmp_path):
     held, (port,) = manager.hold(), find_free_ports(1)
     process = manager.start(f"--port={port}", "--unix-socket=own")
 
@@ -180,7 +178,7 @@ def test_flags_that_name_other_addresses_still_open_them(manager, tmp_path):
     assert not (tmp_path / "own").exists()
 
 
-def test_sockets_of_another_process_are_left_alone_and_a_missing_manager_is_logged(manager):
+def test_proxy_ignores_inherited_sockets_meant_for_another_pid(manager):
     manager.hold()
     process = manager.spawn("--port=0", "--unix-socket=own", LISTEN_PID="1", NOTIFY_SOCKET="gone")
 
@@ -194,7 +192,7 @@ def test_sockets_of_another_process_are_left_alone_and_a_missing_manager_is_logg
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-def test_inherited_socket_that_can_not_listen_is_named(manager, stack, kind):
+def test_proxy_exits_with_advice_if_an_inherited_socket_is_not_listening(manager, stack, kind):
     manager.sockets += map(stack.enter_context, socket.socketpair(type=kind))
 
     process = manager.spawn()
@@ -204,7 +202,7 @@ def test_inherited_socket_that_can_not_listen_is_named(manager, stack, kind):
 
 
 @pytest.mark.parametrize("iterations", range(6))
-def test_connection_is_served_or_left_in_the_queue_whenever_the_stop_comes(
+def test_stopping_proxy_serves_a_new_connection_or_leaves_it_in_the_accept_queue(
     node, monkeypatch, iterations
 ):
     """The stop comes so many iterations of the loop after the connection, and before its requests."""
@@ -245,7 +243,7 @@ def test_connection_is_served_or_left_in_the_queue_whenever_the_stop_comes(
     assert iterations not in (0, 5) or served == bool(iterations)
 
 
-def test_sighup_has_no_effect_even_during_the_imports(manager):
+def test_proxy_ignores_sighup_even_during_startup_imports(manager):
     port = manager.hold()
     process = manager.start(SIGNAL_AT_IMPORT="asyncio")
 

@@ -49,7 +49,7 @@ def _feed_all(feed: Callable[[bytes], list[T]], chunks: Iterable[bytes]) -> tupl
 # ---- Requests ----
 
 
-def test_requests_when_split_anywhere_then_are_found_with_their_names() -> None:
+def test_request_scanner_finds_requests_split_at_any_byte() -> None:
     """An inline request becomes RESP, and a request for nothing is dropped."""
     first, last = pack(b"set", b"k", b"*1\r\n$1\r\n"), pack(b"GET", b"")
     data = first + b"*0\r\n*-1\r\n\r\n" + b'echo "a\\x20b"\n' + last
@@ -72,16 +72,14 @@ def test_requests_when_split_anywhere_then_are_found_with_their_names() -> None:
         (b"POST / HTTP/1.1\r\n", ""),
     ],
 )
-def test_request_when_malformed_then_earlier_ones_count_and_later_ones_do_not(
-    data: bytes, error: str
-) -> None:
+def test_request_scanner_stops_at_a_malformed_request(data: bytes, error: str) -> None:
     scanner, ping = RequestScanner(), pack(b"PING")
 
     assert scanner.feed(ping + data + ping) == [(b"PING", ping)]
     assert scanner.error == error
 
 
-def test_request_when_it_announces_a_long_value_then_no_memory_is_taken_for_it() -> None:
+def test_request_scanner_does_not_preallocate_an_announced_long_value() -> None:
     scanner, head = RequestScanner(), b"*2\r\n$4\r\nECHO\r\n$500000000\r\n"
 
     _, allocated_bytes = _feed_all(scanner.feed, [head])
@@ -93,7 +91,7 @@ def test_request_when_it_announces_a_long_value_then_no_memory_is_taken_for_it()
 @pytest.mark.parametrize(
     "arguments", [[b"v" * LONG_BYTES], [b"v" * 500] * 512], ids=["long", "many"]
 )
-def test_request_when_its_values_come_in_chunks_then_the_work_is_linear(
+def test_request_scanner_copies_a_chunked_request_only_a_few_times(
     arguments: list[bytes],
 ) -> None:
     request = pack(b"RPUSH", b"k", *arguments)
@@ -108,7 +106,7 @@ def test_request_when_its_values_come_in_chunks_then_the_work_is_linear(
     ("head", "what"),
     [(b"", "inline request"), (b"*", "mbulk count string"), (b"*1\r\n$", "bulk count string")],
 )
-def test_request_when_a_line_has_no_end_then_is_refused_at_the_limit(
+def test_request_scanner_refuses_an_unterminated_line_at_the_size_limit(
     head: bytes, what: str
 ) -> None:
     """As at a node, each chunk of a line causes a copy of the earlier ones. The limit bounds that."""
@@ -124,7 +122,7 @@ def test_request_when_a_line_has_no_end_then_is_refused_at_the_limit(
 # ---- Replies ----
 
 
-def test_frames_when_split_anywhere_then_are_found_as_they_were_sent() -> None:
+def test_reply_scanner_finds_frames_split_at_any_byte() -> None:
     frames = [
         *(b"+OK\r\n", b"-ERR x\r\n", b":-1\r\n", b"$-1\r\n", b"*-1\r\n", b"*0\r\n", b"$0\r\n\r\n"),
         *(b"$5\r\n+OK\r\n\r\n", b"*2\r\n*1\r\n:1\r\n$-1\r\n", b"_\r\n", b",1.5\r\n", b"#t\r\n"),
@@ -140,7 +138,7 @@ def test_frames_when_split_anywhere_then_are_found_as_they_were_sent() -> None:
     "odd_one",
     [b"$1\r\n\r\r\n", b"$9\r\n\r\n$1\r\na\r\n\r\n", b"$-1\r\n", b":1\r\n", b"*1\r\n$0\r\n\r\n"],
 )
-def test_wide_frame_when_split_anywhere_then_ends_with_its_last_value(odd_one: bytes) -> None:
+def test_reply_scanner_finds_the_end_of_a_long_array_split_at_any_byte(odd_one: bytes) -> None:
     short = b"$1\r\na\r\n"
     frames = [b"*35\r\n" + short * 17 + odd_one + short * 17, short, short]
     for head, tail in _halves(b"".join(frames)):
@@ -150,7 +148,7 @@ def test_wide_frame_when_split_anywhere_then_ends_with_its_last_value(odd_one: b
 
 
 @pytest.mark.parametrize("data", [b"HTTP/1.1 400\r\n", b"$x\r\n", b"*-2\r\n", b"$" + b"1" * 30])
-def test_reply_when_it_is_not_resp_then_the_link_fails(data: bytes) -> None:
+def test_reply_scanner_raises_a_link_error_on_invalid_resp(data: bytes) -> None:
     with pytest.raises(LinkError, match="does not speak"):
         ReplyScanner().feed(data)
 
@@ -164,14 +162,14 @@ def test_reply_when_it_is_not_resp_then_the_link_fails(data: bytes) -> None:
     ],
     ids=["value", "line", "array"],
 )
-def test_frame_when_it_comes_in_chunks_then_the_work_is_linear(frame: bytes) -> None:
+def test_reply_scanner_copies_a_chunked_frame_only_a_few_times(frame: bytes) -> None:
     found, allocated_bytes = _feed_all(ReplyScanner().feed, _chunks(frame))
 
     assert found == [frame]
     assert allocated_bytes < COPIES_MAX * len(frame)
 
 
-def test_frame_when_the_caller_takes_its_beginning_then_only_the_rest_is_returned() -> None:
+def test_reply_scanner_returns_only_the_rest_of_a_partly_consumed_frame() -> None:
     scanner = ReplyScanner()
     scanner.feed(b"$4\r\nab")
     scanner.begun.clear()
@@ -179,7 +177,7 @@ def test_frame_when_the_caller_takes_its_beginning_then_only_the_rest_is_returne
     assert scanner.feed(b"cd\r\n:1\r\n") == [b"cd\r\n", b":1\r\n"]
 
 
-def test_decode_when_a_frame_is_nested_then_stops_at_its_depth() -> None:
+def test_decode_leaves_frames_below_the_depth_limit_undecoded() -> None:
     frame = b"*5\r\n:-1\r\n$1\r\na\r\n_\r\n*1\r\n+b\r\n-ERR c\r\n"
 
     *values, error = decode(frame, depth=1)

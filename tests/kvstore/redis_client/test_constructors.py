@@ -37,7 +37,7 @@ CONSTRUCTORS = {
 
 
 @pytest.mark.parametrize("name", CONSTRUCTORS)
-def test_client_and_its_copy_know_all_nodes(connect, name):
+def test_client_and_a_copy_of_its_pool_know_all_node_addresses(connect, name):
     """RQ copies a client in this way."""
     client = CONSTRUCTORS[name](connect.module, connect.library)
     pool = client.connection_pool
@@ -48,7 +48,7 @@ def test_client_and_its_copy_know_all_nodes(connect, name):
     assert has_tls == (name in ("ssl", "blocking pool"))
 
 
-def test_positional_arguments():
+def test_client_accepts_the_positional_arguments_of_redis_py():
     client = kvstore.redis.Redis("a", 1, 3, None, 7, nodes="b:2")
 
     assert nodes_of(client) == ["a:1", "b:2"]
@@ -82,12 +82,12 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("message", REFUSED)
-def test_what_can_not_be_protected_is_refused(connect, message):
+def test_client_rejects_options_that_are_invalid_or_defeat_failover(connect, message):
     with pytest.raises((TypeError, ValueError), match=message):
         REFUSED[message](connect.module, connect.library)
 
 
-def test_url_with_ipv6_addresses_and_commas_in_the_password():
+def test_url_may_have_ipv6_addresses_and_commas_in_the_password():
     url = "redis://user:a,b@c@[::1]:1,[fe80::2],c:3/4?client_name=x,y"
     client = kvstore.redis.from_url(url)
 
@@ -96,12 +96,12 @@ def test_url_with_ipv6_addresses_and_commas_in_the_password():
     assert client.connection_pool.connection_kwargs["password"] == "a,b@c"
 
 
-def test_client_is_one_of_redis_py():
+def test_client_is_an_instance_of_the_redis_py_client():
     assert isinstance(kvstore.redis.Redis(), redis.Redis)
 
 
 @pytest.mark.slow
-def test_import_loads_no_server_code():
+def test_importing_the_client_library_loads_no_server_code():
     code = "import sys, kvstore.redis.asyncio; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
 
@@ -114,14 +114,14 @@ def test_import_loads_no_server_code():
 
 
 @pytest.mark.slow
-def test_import_without_redis_py_names_the_extra():
+def test_import_without_redis_py_names_the_pip_extra_to_install():
     command = [sys.executable, "-S", "-E", "-c", "import kvstore.redis"]
     result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
 
     assert "pip install 'kv-store-server[redis]'" in result.stderr
 
 
-def test_retry_on_error_when_a_retry_policy_is_given_then_it_adds_to_its_errors() -> None:
+def test_retry_on_error_extends_the_errors_of_a_given_retry_policy() -> None:
     connection = kvstore.redis.Connection(
         retry=Retry(NoBackoff(), 2), retry_on_error=[redis.ReadOnlyError]
     )

@@ -64,7 +64,7 @@ def addresses(cluster):
         "rediss://:p;w@a:1;b;[::1]:3/2?x=y",
     ],
 )
-def test_urls_with_semicolons_name_nodes(url):
+def test_semicolon_separated_urls_list_several_nodes(url):
     assert split_url(url) == ("rediss://:p;w@a:1/2?x=y", ["b", "[::1]:3"])
 
 
@@ -79,19 +79,19 @@ def test_urls_with_semicolons_name_nodes(url):
         "redis://:secret@a/0 redis://:secret@b/0",
     ],
 )
-def test_urls_that_differ_or_have_other_separators_are_refused(url):
+def test_url_list_with_mismatched_urls_or_wrong_separators_is_refused(url):
     with pytest.raises(ValueError, match="name all nodes in one URL") as refusal:
         kvstore.redis.from_url(url)
 
     assert "secret" not in str(refusal.value)
 
 
-def test_discover_must_be_a_boolean(connect):
+def test_discover_option_must_be_a_boolean(connect):
     with pytest.raises(ValueError, match="discover must be true or false"):
         connect.module.from_url("redis://a?discover=maybe")
 
 
-def test_connection_class_with_its_own_transport_is_refused():
+def test_discovery_refuses_a_connection_class_with_a_custom_transport():
     """The background thread would send the password past the tunnel."""
 
     class Tunnel(kvstore.redis.Connection):
@@ -103,7 +103,7 @@ def test_connection_class_with_its_own_transport_is_refused():
         Tunnel(discover=True)
 
 
-def test_login_options_suit_a_blocking_connection(connect):
+def test_discovery_reuses_tls_and_async_credentials_for_its_blocking_connection(connect):
     class OnlyAsync(redis.CredentialProvider):
         async def get_credentials_async(self):
             return "app", "secret"
@@ -119,7 +119,7 @@ def test_login_options_suit_a_blocking_connection(connect):
 # ---- The list ------------------------------------------------------------------------------------
 
 
-def test_learned_nodes_follow_the_given_ones_and_removed_ones_are_forgotten():
+def test_discovery_lists_current_members_after_the_configured_nodes():
     cluster = unconnected("redis://a:1,b:1")
 
     cluster.learn(cluster.given[0], [b"id", b"a:1", b"c:1", b"b:1", b"[fd00::4]:1"])
@@ -129,7 +129,7 @@ def test_learned_nodes_follow_the_given_ones_and_removed_ones_are_forgotten():
     assert addresses(cluster) == ["a:1", "b:1", "c:1", "e:1"]
 
 
-def test_other_address_of_a_given_node_is_tried_last():
+def test_discovered_alias_of_a_configured_node_is_tried_last():
     cluster = unconnected("redis://name:1")
 
     cluster.learn(cluster.given[0], ["id", "a:1", "b:1", "c:1"])
@@ -141,7 +141,9 @@ def test_other_address_of_a_given_node_is_tried_last():
     ("given", "learned"),
     [("remote:1", ["b:2"]), ("localhost:1", ["127.0.0.1:2", "[::1]:2", "localhost:2", "b:2"])],
 )
-def test_addresses_that_mean_another_machine_here_are_ignored(given, learned):
+def test_discovery_ignores_wildcard_addresses_and_loopback_addresses_of_remote_nodes(
+    given, learned
+):
     cluster = unconnected(f"redis://{given}")
     named = ["0.0.0.0:2", "[::]:2", "127.0.0.1:2", "[::1]:2", "localhost:2", "b:2"]
 
@@ -163,7 +165,7 @@ def test_addresses_that_mean_another_machine_here_are_ignored(given, learned):
         ("rediss://app:secret@a", {"ssl_ca_certs": "other.pem"}),
     ],
 )
-def test_list_is_shared_only_with_the_same_login_and_tls(url, options):
+def test_clients_share_discovered_nodes_only_with_the_same_credentials_and_tls(url, options):
     cluster = unconnected("rediss://app:secret@a")
     cluster.learn(cluster.given[0], ["id", "a:6379", "b:6379"])
 
@@ -171,7 +173,7 @@ def test_list_is_shared_only_with_the_same_login_and_tls(url, options):
     assert "b:6379" not in addresses(unconnected(url, **options))
 
 
-def test_lists_of_clients_that_are_gone_do_not_pile_up(monkeypatch):
+def test_discovered_node_lists_of_closed_clients_do_not_pile_up(monkeypatch):
     monkeypatch.setattr(discovery, "CLUSTERS_MAX", 3)
     kept = kvstore.redis.Connection(discover=True)
     for number in range(10):
@@ -217,7 +219,7 @@ def single():
 
 
 @pytest.mark.cluster
-def test_url_with_one_node_has_a_failover_once_it_has_connected(
+def test_discovery_gives_a_single_node_url_failover_after_the_first_connect(
     connect, three, make_proxy, monkeypatch
 ):
     monkeypatch.setattr(discovery.RefreshedCluster, "start_refresher", lambda self: None)
@@ -231,7 +233,7 @@ def test_url_with_one_node_has_a_failover_once_it_has_connected(
 
 
 @pytest.mark.cluster
-def test_address_is_not_used_until_it_has_answered(three, caplog):
+def test_discovered_address_is_not_used_until_it_has_answered(three, caplog):
     """A frozen node is like an address behind NAT. The application's clock stands still."""
     source = three.primary()
     silent = next(node for node in three.nodes if node is not source)
@@ -254,7 +256,7 @@ def test_address_is_not_used_until_it_has_answered(three, caplog):
 
 
 @pytest.mark.cluster
-def test_thread_ends_when_the_clients_are_gone(single):
+def test_discovery_thread_ends_when_its_clients_are_gone(single):
     client = kvstore.redis.from_url(single.url, discover=True)
     client.ping()
     cluster = cluster_of(client)
@@ -270,7 +272,7 @@ def test_thread_ends_when_the_clients_are_gone(single):
 
 
 @pytest.mark.cluster
-def test_node_without_once_nodes_serves_with_one_warning(connect, single, monkeypatch):
+def test_node_without_discovery_support_works_with_one_warning(connect, single, monkeypatch):
     unknown = discovery.NODES.replace(b"NODES", b"NOSES")
     for name, module in list(sys.modules.items()):
         if name.startswith(("kvstore.redis.", "kvstore.failover.")) and hasattr(module, "NODES"):
@@ -300,7 +302,7 @@ def stranger_at_a_learned_address(connect, single, make_proxy, port):
 
 @pytest.mark.cluster
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-def test_plain_redis_works_if_given_but_not_at_a_learned_address(
+def test_plain_redis_is_accepted_at_a_configured_address_but_not_a_discovered_one(
     connect, single, make_proxy, tmp_path
 ):
     with redis_server(tmp_path) as (_, port):
@@ -321,7 +323,9 @@ def stranger():
 
 
 @pytest.mark.cluster
-def test_learned_address_of_another_cluster_gets_no_request(connect, single, stranger, make_proxy):
+def test_discovered_address_of_another_cluster_gets_no_request(
+    connect, single, stranger, make_proxy
+):
     with (
         stranger_at_a_learned_address(connect, single, make_proxy, stranger.port) as client,
         pytest.raises(redis.ConnectionError),
@@ -330,7 +334,9 @@ def test_learned_address_of_another_cluster_gets_no_request(connect, single, str
 
 
 @pytest.mark.cluster
-def test_given_address_of_another_cluster_is_the_last_resort(connect, single, stranger, make_proxy):
+def test_configured_address_of_another_cluster_is_used_only_as_a_last_resort(
+    connect, single, stranger, make_proxy
+):
     """The cluster may have been rebuilt at the same addresses."""
     first, second = make_proxy(single.port), make_proxy(single.port)
     with mock.patch.object(discovery.RefreshedCluster, "start_refresher"):
@@ -349,7 +355,7 @@ def test_given_address_of_another_cluster_is_the_last_resort(connect, single, st
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("discover", [False, True])
-def test_one_reused_address_of_three_is_never_taken_for_the_cluster(
+def test_client_sends_no_request_to_one_of_three_addresses_reused_by_another_cluster(
     connect, single, stranger, make_proxy, discover
 ):
     links = [make_proxy(single.port) for _ in range(3)]
@@ -370,7 +376,7 @@ def test_one_reused_address_of_three_is_never_taken_for_the_cluster(
 
 
 @pytest.mark.cluster
-def test_node_names_itself_first(three):
+def test_node_lists_its_own_address_first_in_the_discovery_reply(three):
     for node in three.nodes:
         with redis.from_url(node.url) as r:
             assert r.execute_command("ONCE", "NODES")[1].decode() == f"127.0.0.1:{node.port}"

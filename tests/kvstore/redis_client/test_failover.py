@@ -75,7 +75,7 @@ def next_message(pubsub):
 
 
 @pytest.mark.parametrize("has_same_url", [True, False])
-def test_write_that_timed_out_does_not_follow_a_later_one(
+def test_timed_out_write_never_lands_after_a_later_write(
     connect, cluster, url, proxy, direct, has_same_url
 ):
     impatient = connect(url, socket_timeout=0.3, retry=connect.retry(0))
@@ -97,7 +97,7 @@ def _succeeds(call):
         return call()
 
 
-def test_script_that_came_with_eval_is_known_at_the_next_node(r, proxy, direct):
+def test_evalsha_of_a_script_sent_by_eval_works_after_a_failover(r, proxy, direct):
     r.eval(INCR, 0)
     proxy.hold_request(b"EVALSHA", meanwhile=direct.script_flush)
 
@@ -125,7 +125,9 @@ WRITES = {
 
 @pytest.mark.parametrize("fault", ["lose_reply", "hold_request"])
 @pytest.mark.parametrize("case", WRITES)
-def test_write_takes_effect_once_and_returns_its_reply(r, proxy, direct, case, fault):
+def test_write_takes_effect_once_despite_a_lost_reply_or_delayed_request(
+    r, proxy, direct, case, fault
+):
     marker, write, reply = WRITES[case]
     library = f"#!lua name=lib\nredis.register_function('add', function() {INCR} end)"
     direct.function_load(library, replace=True)
@@ -136,7 +138,7 @@ def test_write_takes_effect_once_and_returns_its_reply(r, proxy, direct, case, f
     assert direct.get("n") == b"1"
 
 
-def test_write_survives_the_failure_of_its_resumption(connect, proxy, direct):
+def test_write_takes_effect_once_even_if_its_retries_also_fail(connect, proxy, direct):
     proxy.lose_reply(b"INCRBY")
     proxy.hold_request(b"RESUME")
     proxy.lose_reply(b"RESUME")
@@ -147,7 +149,7 @@ def test_write_survives_the_failure_of_its_resumption(connect, proxy, direct):
 
 
 @pytest.mark.parametrize("is_transaction", [False, True])
-def test_pipeline_of_several_batches(connect, url, proxy, is_transaction):
+def test_long_pipeline_takes_effect_once_despite_a_lost_reply(connect, url, proxy, is_transaction):
     pipeline = connect(url).pipeline(is_transaction)
     for _ in range(2100):
         pipeline.incr("n")
@@ -156,7 +158,7 @@ def test_pipeline_of_several_batches(connect, url, proxy, is_transaction):
     assert pipeline.echo("last").execute() == [*range(1, 2101), b"last"]
 
 
-def test_large_requests_are_cut_into_batches(connect, url, direct):
+def test_pipeline_of_large_requests_is_split_into_batches(connect, url, direct):
     pipeline = connect(url).pipeline(False)
     for _ in range(8):
         pipeline.append("text", b"x" * 500_000)
@@ -164,7 +166,7 @@ def test_large_requests_are_cut_into_batches(connect, url, direct):
     assert pipeline.execute()[-1] == 4_000_000
 
 
-def test_error_reply_is_the_original_one(r, proxy, direct):
+def test_retried_write_returns_its_original_error_reply(r, proxy, direct):
     direct.set("n", "text")
     proxy.lose_reply(b"INCRBY", meanwhile=lambda: direct.delete("n"))
 
@@ -173,7 +175,7 @@ def test_error_reply_is_the_original_one(r, proxy, direct):
 
 
 @pytest.mark.parametrize("code", ["EXPIRED", "RESUME", "BUSY", "UNKNOWN"])
-def test_error_of_a_script_is_not_taken_for_one_of_the_protocol(connect, url, direct, code):
+def test_script_error_is_not_mistaken_for_a_failover_protocol_error(connect, url, direct, code):
     with pytest.raises(redis.ResponseError, match=f"^{code} token"):
         connect(url).eval(f"redis.call('INCR', 'n') return redis.error_reply('{code} token')", 0)
 
@@ -195,7 +197,9 @@ def test_lost_reply_of_function_load_is_an_unknown_outcome(connect, url, proxy, 
         connect(url).function_load("#!lua name=l\nredis.register_function('f', function() end)")
 
 
-def test_blocking_stream_read_before_a_write_returns_its_entries(r, proxy, direct):
+def test_blocking_xread_pipelined_before_a_write_returns_its_entries_after_a_retry(
+    r, proxy, direct
+):
     direct.xadd("s", {"f": "v"}, id="1-1")
     proxy.lose_reply(b"INCRBY")
 
@@ -203,7 +207,7 @@ def test_blocking_stream_read_before_a_write_returns_its_entries(r, proxy, direc
     assert entries and count == 1
 
 
-def test_reply_too_large_to_keep_says_that_the_write_was_done(connect, url, proxy, direct):
+def test_lost_write_reply_too_large_to_replay_raises_reply_lost_error(connect, url, proxy, direct):
     direct.set("large", b"x" * 2**21)
     proxy.lose_reply(b"GETDEL")
 
@@ -212,13 +216,13 @@ def test_reply_too_large_to_keep_says_that_the_write_was_done(connect, url, prox
     assert not direct.exists("large")
 
 
-def test_expired_batch_is_sent_as_a_new_one(connect, url, proxy):
+def test_write_batch_refused_as_expired_is_resent_as_a_new_batch(connect, url, proxy):
     proxy.hold_request(b"INCRBY", reply=EXPIRED_BATCH)
 
     assert connect(url).incr("n") == 1
 
 
-def test_expired_resumption_is_an_unknown_outcome(connect, proxy):
+def test_retry_in_an_expired_session_raises_outcome_unknown(connect, proxy):
     r = connect(f"redis://{proxy.address}", retry=connect.retry(3))
     proxy.lose_reply(b"INCRBY")
     proxy.hold_request(b"RESUME", reply=EXPIRED_BATCH)
@@ -228,7 +232,7 @@ def test_expired_resumption_is_an_unknown_outcome(connect, proxy):
     assert r.incr("n") == 2
 
 
-def test_read_has_no_header_and_a_write_shares_one_send_with_its_header(connect, url, proxy):
+def test_client_sends_the_exactly_once_header_with_writes_but_not_with_reads(connect, url, proxy):
     r = connect(url)
 
     r.get("n")
@@ -248,14 +252,14 @@ def increment_if_unchanged(r):
     return pipeline.incr("n").execute()
 
 
-def test_completed_exec_is_no_watch_error(r, proxy):
+def test_exec_with_a_lost_reply_returns_its_result_instead_of_a_watch_error(r, proxy):
     proxy.lose_reply(b"EXEC")
 
     assert increment_if_unchanged(r) == [1]
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_watch_moves_to_the_next_node(r, proxy, direct, is_changed):
+def test_watch_survives_a_failover(r, proxy, direct, is_changed):
     direct.set("n", 5)
     proxy.hold_request(b"EXEC", meanwhile=lambda: is_changed and direct.set("n", 5))
 
@@ -265,7 +269,7 @@ def test_watch_moves_to_the_next_node(r, proxy, direct, is_changed):
     assert direct.get("n") == (b"5" if is_changed else b"6")
 
 
-def test_without_keep_watches_exec_fails_and_is_never_done(connect, url, proxy, direct):
+def test_failover_aborts_a_watched_transaction_if_keep_watches_is_off(connect, url, proxy, direct):
     proxy.hold_request(b"EXEC")
 
     with pytest.raises(redis.WatchError):
@@ -274,7 +278,7 @@ def test_without_keep_watches_exec_fails_and_is_never_done(connect, url, proxy, 
     assert direct.get("n") is None
 
 
-def test_watch_is_restored_in_its_own_database(connect, url, proxy, direct):
+def test_failover_restores_a_watch_in_its_original_database(connect, url, proxy, direct):
     r = connect(url, single_connection_client=True)
     assert r.execute_command("WATCH", "n") is True
     r.select(2)
@@ -285,7 +289,7 @@ def test_watch_is_restored_in_its_own_database(connect, url, proxy, direct):
     assert r.execute_command("EXEC") is None
 
 
-def test_login_database_and_name_are_restored(connect, url, proxy, direct):
+def test_failover_restores_the_user_database_and_client_name(connect, url, proxy, direct):
     direct.execute_command("ACL", "SETUSER", "other", "on", ">secret", "~*", "+@all")
     r = connect(url, decode_responses=True)
     r.auth("secret", "other")
@@ -298,7 +302,7 @@ def test_login_database_and_name_are_restored(connect, url, proxy, direct):
     assert (info["user"], info["db"], info["name"], r.get("n")) == ("other", 5, "worker", "1")
 
 
-def test_connection_with_tracking_does_not_move_unnoticed(connect, url, proxy):
+def test_connection_with_client_tracking_raises_instead_of_failing_over(connect, url, proxy):
     r = connect(url, protocol=3)
     r.client_tracking_on()
     proxy.lose_reply(b"GET")
@@ -312,7 +316,7 @@ def test_connection_with_tracking_does_not_move_unnoticed(connect, url, proxy):
 
 @pytest.mark.parametrize("fault", ["lose_reply", "hold_request"])
 @pytest.mark.parametrize("marker", [b"BLPOP", b"ACK"])
-def test_pop_takes_one_element(r, proxy, direct, marker, fault):
+def test_blpop_consumes_exactly_one_element_across_a_failover(r, proxy, direct, marker, fault):
     direct.rpush("queue", "a", "b", "c")
     getattr(proxy, fault)(marker)
 
@@ -321,7 +325,7 @@ def test_pop_takes_one_element(r, proxy, direct, marker, fault):
     assert direct.lrange("queue", 0, -1) == [b"b", b"c"]
 
 
-def test_pops_in_a_pipeline_and_in_a_transaction(r, direct):
+def test_blpop_works_in_a_pipeline_and_in_a_transaction(r, direct):
     direct.rpush("queue", "a", "b", "c", "d")
 
     for is_transaction, elements in ((False, [b"a", b"b"]), (True, [b"c", b"d"])):
@@ -341,7 +345,7 @@ def test_element_that_the_caller_never_read_is_requeued(connect, url, direct):
     assert direct.blpop("queue", WAIT_TIMEOUT_S) == (b"queue", b"a")
 
 
-def test_blocked_request_stays_on_a_node_that_answers_probes(connect, url, proxy):
+def test_blpop_does_not_fail_over_while_its_node_answers_probes(connect, url, proxy):
     r = connect(url, silence_timeout=0.3)
 
     assert r.blpop("queue", 0.5) is None
@@ -351,7 +355,7 @@ def test_blocked_request_stays_on_a_node_that_answers_probes(connect, url, proxy
 # ---- Silence and timeouts ----
 
 
-def test_one_connection_finds_a_silent_node_for_all(connect, url, proxy):
+def test_unresponsive_node_found_by_one_client_is_avoided_by_the_others(connect, url, proxy):
     first, second = connect(url, silence_timeout=0.3), connect(url)
     assert (first.incr("n"), second.incr("n")) == (1, 2)
     proxy.is_silent = True
@@ -362,7 +366,7 @@ def test_one_connection_finds_a_silent_node_for_all(connect, url, proxy):
     assert not proxy.received
 
 
-def test_socket_timeout_ends_a_write_and_retry_does_not_repeat_it(connect, url, proxy):
+def test_write_that_hits_socket_timeout_is_not_retried(connect, url, proxy):
     """Nor does the timeout become a WatchError, which would say that nothing was written."""
     r = connect(
         url, socket_timeout=0.5, retry=connect.retry(3), retry_on_error=[redis.TimeoutError]
@@ -395,7 +399,7 @@ def test_retry_does_not_repeat_a_pipeline_after_an_error_reply(connect, url, dir
     assert direct.get("n") == b"1"
 
 
-def test_errors_say_whether_a_write_was_in_flight_when_no_node_is_left(connect, proxy):
+def test_connection_errors_say_whether_a_write_was_in_flight(connect, proxy):
     r = connect(f"redis://{proxy.address}", failover_timeout=0.1)
     proxy.lose_reply(b"INCRBY", meanwhile=proxy.close)
 
@@ -413,7 +417,7 @@ def test_socket_connect_timeout_ends_the_search_for_a_node(connect, proxy):
         r.incr("n")
 
 
-def test_timeout_of_a_read_leaves_the_request_in_flight(connect, url, direct):
+def test_read_response_timeout_leaves_the_request_in_flight(connect, url, direct):
     r = connect(url, single_connection_client=True)
     r.ping()
     r.connection.send_command("BLPOP", "queue", 0)
@@ -424,7 +428,7 @@ def test_timeout_of_a_read_leaves_the_request_in_flight(connect, url, direct):
     assert r.connection.read_response() == [b"queue", b"a"]
 
 
-def test_health_check_precedes_a_request(connect, url, proxy):
+def test_health_check_sends_ping_before_a_request(connect, url, proxy):
     r = connect(url, health_check_interval=1e-9)
     r.incr("n")
 
@@ -436,7 +440,7 @@ def test_health_check_precedes_a_request(connect, url, proxy):
 
 
 @pytest.mark.parametrize("fault", ["closed", "silent", "closed, then silent"])
-def test_subscriber_subscribes_again(connect, url, proxy, direct, fault):
+def test_subscriber_resubscribes_after_its_connection_fails(connect, url, proxy, direct, fault):
     pubsub = connect(url, silence_timeout=0.3 if "silent" in fault else 20).pubsub()
     pubsub.subscribe("news")
     assert next_message(pubsub) == ("subscribe", 1)
@@ -450,7 +454,7 @@ def test_subscriber_subscribes_again(connect, url, proxy, direct, fault):
     assert next_message(pubsub) == ("message", b"hello")
 
 
-def test_finalizer_that_unsubscribes_during_a_move_does_not_disturb_it(
+def test_finalizer_that_unsubscribes_during_a_failover_does_not_break_resubscribing(
     url, proxy, direct, monkeypatch
 ):
     """The garbage collector runs that of Celery's results at any line."""
@@ -474,7 +478,7 @@ def test_finalizer_that_unsubscribes_during_a_move_does_not_disturb_it(
 
 
 @pytest.mark.parametrize("lines", [["client reply off"], ["INCR n", "SUBSCRIBE news"]])
-def test_requests_whose_replies_can_not_be_counted_are_refused(url, lines):
+def test_client_refuses_client_reply_off_and_subscribe_in_a_pipeline(url, lines):
     with Redis.from_url(url, silence_timeout=20) as r, r.pipeline(transaction=False) as pipeline:
         for line in lines:
             pipeline.execute_command(*line.split())
@@ -484,7 +488,9 @@ def test_requests_whose_replies_can_not_be_counted_are_refused(url, lines):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_element_that_can_not_be_decoded_is_one_error(connect, url, direct, protocol):
+def test_undecodable_popped_element_raises_once_without_blocking_the_queue(
+    connect, url, direct, protocol
+):
     r = connect(url, protocol=protocol, decode_responses=True)
     direct.rpush("queue", b"caf\xe9", "next", "last")
     direct.zadd("scores", {"a": 1.5})
@@ -501,7 +507,7 @@ def test_element_that_can_not_be_decoded_is_one_error(connect, url, direct, prot
 # ---- Threads, processes, greenlets and tasks ----
 
 
-def test_short_connections_reuse_one_session(connect, url, proxy):
+def test_consecutive_connections_reuse_one_exactly_once_session(connect, url, proxy):
     for _ in range(3):
         r = connect(url)
         r.incr("n")
@@ -512,7 +518,7 @@ def test_short_connections_reuse_one_session(connect, url, proxy):
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("is_single", [False, True])
-def test_child_process_has_its_own_socket_and_session(url, proxy, is_single):
+def test_forked_child_has_its_own_socket_and_session(url, proxy, is_single):
     with Redis.from_url(url) as closed:
         closed.incr("n")
         r = Redis.from_url(url, single_connection_client=is_single, silence_timeout=20)
@@ -587,7 +593,7 @@ def electing_cluster():
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
-def test_threads_and_a_blocked_consumer_outlive_their_node(electing_cluster, fault):
+def test_writers_and_a_blocked_consumer_survive_the_failure_of_their_node(electing_cluster, fault):
     cluster = electing_cluster
     cluster.reset()
     own = cluster.primary()

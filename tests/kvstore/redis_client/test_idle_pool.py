@@ -42,7 +42,7 @@ def recording_visits(connections: Sequence[object]) -> Iterator[set[int]]:
         sys.setprofile(previous)
 
 
-def test_request_visits_only_its_own_connection(port: int) -> None:
+def test_request_does_not_touch_idle_connections_in_the_pool(port: int) -> None:
     with kvstore.redis.Redis(host="127.0.0.1", port=port) as client:
         pool = client.connection_pool
         connections = [pool.get_connection() for _ in range(IDLE_COUNT)]
@@ -55,7 +55,7 @@ def test_request_visits_only_its_own_connection(port: int) -> None:
     assert len(visited) == 1
 
 
-def test_asyncio_request_visits_only_its_own_connection(port: int) -> None:
+def test_asyncio_request_does_not_touch_idle_connections_in_the_pool(port: int) -> None:
     async def count_visits() -> int:
         async with kvstore.redis.asyncio.Redis(host="127.0.0.1", port=port) as client:
             pool = client.connection_pool

@@ -31,7 +31,7 @@ def make_sweep(request, port, make_proxy):
 
 
 @pytest.mark.parametrize("is_asyncio", [False, True], ids=["sync", "asyncio"])
-def test_signal_at_a_sample_of_lines(make_sweep, is_asyncio):
+def test_client_survives_a_signal_at_sampled_lines_of_a_call(make_sweep, is_asyncio):
     with make_sweep(is_asyncio=is_asyncio) as sweep:
         assert sweep.at_lines(KINDS, samples=30) >= 30
 
@@ -39,24 +39,24 @@ def test_signal_at_a_sample_of_lines(make_sweep, is_asyncio):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("is_asyncio", [False, True], ids=["sync", "asyncio"])
-def test_signal_at_every_line(make_sweep, is_asyncio, kind):
+def test_client_survives_a_signal_at_every_line_of_a_call(make_sweep, is_asyncio, kind):
     with make_sweep(is_asyncio=is_asyncio) as sweep:
         assert sweep.at_lines([kind]) > 100
 
 
 @pytest.mark.parametrize("call", ["write", "pop"])
-def test_signal_to_a_client_without_a_pool(port, make_proxy, call):
+def test_single_connection_client_survives_a_signal_during_a_call(port, make_proxy, call):
     sweep = Sweep(port, make_proxy(port), call, is_asyncio=False, single_connection_client=True)
 
     with closing(sweep):
         assert sweep.at_lines(KINDS, samples=30) >= 30
 
 
-def test_cancellation_at_every_await(make_sweep):
+def test_asyncio_client_survives_cancellation_at_every_await(make_sweep):
     with make_sweep(is_asyncio=True) as sweep:
         assert sweep.at_awaits() > 0
 
 
 @pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
-def test_kill_of_a_greenlet_at_every_wait(port):
+def test_client_survives_a_greenlet_kill_at_every_wait(port):
     subprocess.run([sys.executable, "-m", interruptions.__name__, str(port)], cwd=ROOT, check=True)

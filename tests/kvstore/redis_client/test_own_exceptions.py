@@ -41,7 +41,7 @@ def raised_in(module, error):
         ("gevent.hub", ValueError("stop"), True),
     ],
 )
-def test_whose_error_it_is(module, error, is_own):
+def test_client_tells_application_exceptions_from_socket_errors(module, error, is_own):
     assert (find_interruption(raised_in(module, error)) is error) is is_own
 
 
@@ -64,7 +64,7 @@ class WrappedConnection(Connection):
 
 
 @pytest.mark.cluster
-def test_timeout_in_a_wrapped_socket_is_the_sockets(url):
+def test_timeout_in_a_wrapped_socket_is_not_mistaken_for_an_application_exception(url):
     pool = ConnectionPool.from_url(url, connection_class=WrappedConnection)
 
     with Redis.from_pool(pool) as r:
@@ -72,7 +72,7 @@ def test_timeout_in_a_wrapped_socket_is_the_sockets(url):
 
 
 @pytest.mark.cluster
-def test_exception_that_is_being_handled_does_not_end_a_call(url):
+def test_call_inside_an_exception_handler_is_not_treated_as_interrupted(url):
     replies = []
 
     class CleanUp(contextlib.ContextDecorator, contextlib.AbstractContextManager):
@@ -90,7 +90,7 @@ def test_exception_that_is_being_handled_does_not_end_a_call(url):
 
 
 @pytest.mark.cluster
-def test_error_reply_undoes_no_pop_of_its_pipeline(url):
+def test_error_reply_does_not_undo_a_blmove_in_the_same_pipeline(url):
     with Redis.from_url(url) as r:
         r.rpush("source", "job")
         with pytest.raises(redis.ResponseError):
@@ -102,7 +102,9 @@ def test_error_reply_undoes_no_pop_of_its_pipeline(url):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("replies_before", [0, 1], ids=["pop", "ack"])
-def test_pool_that_closes_as_a_reply_arrives_requeues_the_element(url, replies_before, monkeypatch):
+def test_blpop_element_is_requeued_if_the_pool_closes_as_the_reply_arrives(
+    url, replies_before, monkeypatch
+):
     async def pop():
         r = kvstore.redis.asyncio.Redis.from_url(url)
         await r.rpush("jobs", "job")

@@ -72,7 +72,7 @@ class Credentials(redis.CredentialProvider):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("login", [f":{PASSWORD}@", "app:secret@", ""])
-def test_client_passes_the_witness_and_fails_over_with_its_login(
+def test_client_skips_the_witness_and_fails_over_with_its_credentials(
     connect, cluster, addresses, tls, make_proxy, login, protocol
 ):
     proxy = make_proxy(cluster.nodes[0].port)
@@ -86,7 +86,7 @@ def test_client_passes_the_witness_and_fails_over_with_its_login(
     assert r.incr("app:n") == 2
 
 
-def test_tls_by_argument(connect, addresses, tls):
+def test_ssl_argument_enables_tls(connect, addresses, tls):
     first, others = addresses.split(",", 1)
     host, port = first.split(":")
     options = {"host": host, "port": int(port), "nodes": others, "password": PASSWORD, **tls}
@@ -94,7 +94,7 @@ def test_tls_by_argument(connect, addresses, tls):
     assert connect.adopt(connect.module.Redis(ssl=True, **options)).incr("n") == 1
 
 
-def test_connections_share_a_context_until_its_files_change_and_resume_sessions(
+def test_connections_reuse_the_tls_context_and_session_until_the_ca_file_changes(
     connect, addresses, certificates, tmp_path
 ):
     authority = shutil.copy(certificates.authority, tmp_path)
@@ -114,7 +114,7 @@ def test_connections_share_a_context_until_its_files_change_and_resume_sessions(
     assert [each.session_reused for each in (first, second, third)] == [False, True, False]
 
 
-def test_large_request_with_tls(connect, addresses, tls):
+def test_large_request_works_over_tls(connect, addresses, tls):
     r = connect(f"rediss://:{PASSWORD}@{addresses}", **tls)
 
     assert r.echo(b"x" * 900_000) == b"x" * 900_000
@@ -136,7 +136,7 @@ def test_unknown_certificate_fails_at_once(connect, addresses):
         connect(f"rediss://:{PASSWORD}@{addresses}", failover_timeout=FOREVER_S).ping()
 
 
-def test_each_node_must_have_its_own_host_name(connect, cluster, tls):
+def test_tls_hostname_is_verified_for_each_node_separately(connect, cluster, tls):
     """127.1 is 127.0.0.1, but the certificate does not have that name."""
     witness, node = cluster.nodes[2].port, cluster.nodes[0].port
     url = f"rediss://:{PASSWORD}@127.0.0.1:{witness},127.1:{node}"
@@ -179,7 +179,7 @@ def single_node():
         yield running.nodes[0]
 
 
-def test_plain_server_warns_once_and_works(connect, plain_port):
+def test_client_works_with_plain_redis_after_one_warning(connect, plain_port):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for _ in range(2):
@@ -193,7 +193,9 @@ def test_plain_server_warns_once_and_works(connect, plain_port):
 
 
 @pytest.mark.filterwarnings("ignore::kvstore.redis.NotExactlyOnceWarning")
-def test_plain_server_has_the_timeouts_and_retry_of_redis_py(connect, plain_port, make_proxy):
+def test_client_keeps_redis_py_timeouts_and_retries_with_plain_redis(
+    connect, plain_port, make_proxy
+):
     proxy = make_proxy(plain_port)
     retry = {"retry": connect.retry(1), "retry_on_error": [redis.ConnectionError]}
     r = connect(
@@ -209,7 +211,9 @@ def test_plain_server_has_the_timeouts_and_retry_of_redis_py(connect, plain_port
         r.ping()
 
 
-def test_write_in_flight_never_goes_to_a_plain_server(connect, single_node, plain_port, make_proxy):
+def test_in_flight_write_is_never_resent_to_a_server_without_sessions(
+    connect, single_node, plain_port, make_proxy
+):
     proxy = make_proxy(single_node.port)
     r = connect(f"redis://{proxy.address},127.0.0.1:{plain_port}", failover_timeout=0.2)
     proxy.lose_reply(b"INCRBY", meanwhile=proxy.close)

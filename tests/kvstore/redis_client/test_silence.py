@@ -79,7 +79,7 @@ def node_at(proxy):
 
 
 @simulated
-def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, node):
+def test_failure_detector_flags_a_silent_node_after_the_caller_has_timed_out(connect, proxy, node):
     url = f"redis://{proxy.address},{node.host}:{node.port}"
     r = connect(url, silence_timeout=0.3, socket_timeout=60)
     r.ping()
@@ -96,7 +96,7 @@ def test_verdict_comes_although_its_caller_has_given_up(connect, proxy, node):
 
 @pytest.mark.parametrize("is_connected", [False, True])
 @simulated
-def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected):
+def test_failure_detector_flags_a_silent_node_after_the_call_is_cancelled(proxy, is_connected):
     async def call():
         url = f"redis://{proxy.address}"
         async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=1) as r:
@@ -113,7 +113,9 @@ def test_verdict_comes_although_each_call_is_cancelled_early(proxy, is_connected
 
 
 @simulated
-def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy, node):
+def test_broken_connection_or_expired_session_does_not_mark_the_node_as_failed(
+    connect, proxy, node
+):
     r = connect(f"redis://{proxy.address},{node.host}:{node.port}")
     expired = b"-EXPIRED the batch is older than a session that has been dropped\r\n"
 
@@ -126,7 +128,7 @@ def test_broken_or_expired_connection_says_nothing_about_its_node(connect, proxy
 
 
 @simulated
-def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, direct):
+def test_blocked_threads_share_one_probe_connection(proxy, direct):
     count = 2 * HANDSHAKES_MAX
     with Redis.from_url(f"redis://{proxy.address}", silence_timeout=1) as r:
         pool = r.connection_pool
@@ -145,7 +147,7 @@ def test_blocked_threads_share_one_probe_connection_which_ends_with_them(proxy, 
 
 
 @simulated
-def test_handshakes_of_threads_are_bounded(proxy):
+def test_client_limits_concurrent_handshakes_across_threads(proxy):
     count, proxy.is_silent = 2 * HANDSHAKES_MAX, True
     with (
         Redis.from_url(f"redis://{proxy.address}", silence_timeout=60) as r,
@@ -211,7 +213,7 @@ def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, d
 
 
 @simulated
-def test_blocked_event_loop_is_not_held_against_the_node(proxy):
+def test_blocked_event_loop_does_not_mark_the_node_as_failed(proxy):
     """The loop is blocked past the timeout of the first attempt to connect."""
 
     async def call():
@@ -229,7 +231,7 @@ def test_blocked_event_loop_is_not_held_against_the_node(proxy):
 
 
 @simulated
-def test_task_that_has_caught_its_cancellation_can_block(proxy):
+def test_blpop_works_in_a_task_that_has_caught_its_cancellation(proxy):
     async def call():
         url = f"redis://{proxy.address}"
         async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=SILENCE_S) as r:
@@ -242,7 +244,7 @@ def test_task_that_has_caught_its_cancellation_can_block(proxy):
 
 
 @simulated
-def test_connection_that_is_returned_with_a_reply_due_is_closed(connect, proxy):
+def test_connection_returned_to_the_pool_with_an_unread_reply_is_not_reused(connect, proxy):
     r = connect(f"redis://{proxy.address}")
     r.set("a", "A")
     connection = r.connection_pool.get_connection()
@@ -263,7 +265,7 @@ def real_node():
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("time_s", [0, 2e9])
-def test_mocked_clock_changes_nothing(real_node, make_proxy, time_s):
+def test_failover_works_while_the_application_mocks_the_clock(real_node, make_proxy, time_s):
     """On the simulator, the mock would stop the node's clock too."""
     proxy = make_proxy(real_node.port)
     r = Redis.from_url(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)

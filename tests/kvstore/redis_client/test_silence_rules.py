@@ -49,7 +49,9 @@ def clock(monkeypatch):
         (False, [GONE, GONE], True),
     ],
 )
-def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, reports, is_dead):
+def test_silent_connection_is_dead_if_two_probes_show_lost_traffic(
+    clock, awaits_reply, reports, is_dead
+):
     watched = Silence(0, timeout_s=2, awaits_reply=awaits_reply)
     for report in reports:
         clock.time_s += 1
@@ -58,7 +60,7 @@ def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, rep
     assert watched.is_dead is is_dead
 
 
-def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
+def test_outage_duration_excludes_time_that_the_process_was_suspended(clock):
     outage = Outage(nodes.KnownCluster([]))
     for took_s in (1, 3600, 1):
         outage.begin_wait(1)
@@ -71,7 +73,7 @@ def begun(turns):
     return [number for number, turn in enumerate(turns) if turn.began_s is not None]
 
 
-def test_handshakes_start_slowly_and_those_with_a_request_go_first():
+def test_handshake_queue_ramps_up_and_prefers_connections_with_a_request():
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(200)]
     for number, turn in enumerate(turns):
@@ -89,7 +91,7 @@ def test_handshakes_start_slowly_and_those_with_a_request_go_first():
     assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
 
 
-def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
+def test_handshake_queue_never_makes_a_thread_wait_for_itself():
     cluster = nodes.KnownCluster([])
     queue = cluster.handshakes(is_blocking=True)
     turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
@@ -102,7 +104,7 @@ def test_nobody_waits_for_a_turn_that_can_not_end_meanwhile():
         assert cluster.handshakes(is_blocking=True) is not queue
 
 
-def test_turn_that_was_never_ended_makes_way(clock, monkeypatch):
+def test_overdue_handshake_frees_its_slot_for_the_next_one(clock, monkeypatch):
     monkeypatch.setattr(handshakes, "now_s", clock)
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + 1)]

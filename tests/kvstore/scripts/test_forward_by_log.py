@@ -44,7 +44,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.slow
-def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_nothing_of_it(
+def test_rerun_of_a_completed_forwarded_script_is_invisible_to_its_batch(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It is run again if the next primary sees it before its answer."""
@@ -69,7 +69,7 @@ def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_n
     assert ends.get(timeout=WAIT_TIMEOUT_S) == [EncodedReply(b":1\r\n")]
 
 
-def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -> None:
+def test_duplicate_result_of_a_forwarded_script_is_applied_once(store: KeyValueStore) -> None:
     """Two primaries may run the same script request."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
     assert store.forwarded_scripts == {b"name": b"text"}
@@ -84,7 +84,7 @@ def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -
     ]
 
 
-def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
+def test_result_of_a_forwarded_script_carries_its_calls_to_the_forwarding_node(
     store: KeyValueStore,
 ) -> None:
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
@@ -99,7 +99,9 @@ def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
     ]
 
 
-def test_requests_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyValueStore) -> None:
+def test_pending_forwarded_scripts_are_dropped_when_the_data_starts_a_new_cluster(
+    store: KeyValueStore,
+) -> None:
     """Their clients belong to another cluster."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
 
@@ -149,7 +151,7 @@ def at_a_primary(
     )
 
 
-def test_requests_when_one_ends_while_the_primary_scans_them_then_it_continues() -> None:
+def test_primary_tolerates_forwarded_scripts_finishing_while_it_scans_them() -> None:
     """The timer scans them too, concurrently with the thread that applies the answers."""
     jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
 
@@ -164,7 +166,7 @@ def test_requests_when_one_ends_while_the_primary_scans_them_then_it_continues()
     assert [job.name for job in begun] == [b"a", b"b"]
 
 
-def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_that() -> None:
+def test_forwarded_script_not_started_by_its_deadline_gets_a_busy_error() -> None:
     """And if the answer is lost, it comes again."""
     answers: list[Argv] = []
     losses = [OutcomeUnknownError("lost"), None]
@@ -186,7 +188,7 @@ def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_tha
     assert not written
 
 
-def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
+def test_undecodable_forwarded_script_is_refused() -> None:
     """Otherwise it would crash one primary after the other."""
     answers: list[Argv] = []
 
@@ -200,7 +202,7 @@ def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
     assert b"Nothing of it was done" in replies[1]
 
 
-def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> None:
+def test_forwarded_function_kill_does_not_queue_behind_the_running_function() -> None:
     """It does not wait for the one that it is to end."""
     answers: list[Argv] = []
 
@@ -225,7 +227,7 @@ def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> N
     ]
 
 
-def test_transaction_from_another_node_when_its_first_key_is_called_kill_then_is_run() -> None:
+def test_forwarded_get_of_a_key_named_kill_is_not_mistaken_for_script_kill() -> None:
     begun: list[ScriptRequest] = []
 
     at_a_primary(
@@ -238,7 +240,7 @@ def test_transaction_from_another_node_when_its_first_key_is_called_kill_then_is
     assert [job.name for job in begun] == [b"a"]
 
 
-def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_once() -> None:
+def test_forwarded_transaction_carries_a_repeated_script_body_once() -> None:
     """Else a transaction of short requests could be too long for a message."""
     logged: list[Argv] = []
     jobs = at_a_primary(
@@ -255,7 +257,7 @@ def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_
 
 
 @pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
-def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(level: int) -> None:
+def test_forwarded_script_tells_the_primary_that_its_node_has_a_monitor(level: int) -> None:
     """A primary that runs an older version would not understand the script request."""
     logged: list[Argv] = []
     begun: list[ScriptRequest] = []
@@ -288,7 +290,7 @@ def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(le
     ]
 
 
-def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at_once(
+def test_logged_forwarded_script_fails_as_unknown_on_a_snapshot_install(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody will ever say what came of it."""

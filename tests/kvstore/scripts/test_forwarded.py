@@ -126,7 +126,9 @@ def entry_of(request):
     return result_commands(request, ONE, INCR, (), has_other_effects=False)
 
 
-def test_request_that_writes_is_answered_by_its_entry_alone(primary, secondary, running):
+def test_forwarded_script_that_writes_is_answered_through_its_log_entry_alone(
+    primary, secondary, running
+):
     secondary.apply(entry_of(running))
 
     assert secondary.outcomes == [ONE]
@@ -161,7 +163,7 @@ def test_reply_of_a_script_that_published_waits_for_its_messages(secondary, runn
     assert secondary.outcomes == [ONE]
 
 
-def test_reply_does_not_wait_if_the_messages_came_before_the_entry(secondary, running):
+def test_script_reply_does_not_wait_if_its_published_messages_arrived_first(secondary, running):
     secondary.apply()
     secondary.receive(published(secondary.store.applied_index + 1))
 
@@ -170,7 +172,7 @@ def test_reply_does_not_wait_if_the_messages_came_before_the_entry(secondary, ru
     assert secondary.outcomes == [ONE]
 
 
-def test_read_with_a_long_reply_or_a_monitor_needs_no_entry_while_the_disk_is_full(running):
+def test_forwarded_read_only_script_needs_no_log_entry_on_a_full_disk(running):
     running.wants_argv = True
     long = [EncodedReply(b"+" + b"x" * MESSAGE_BYTES_MAX + b"\r\n")]
     calls = [(0, [b"GET", b"n"])]
@@ -179,9 +181,7 @@ def test_read_with_a_long_reply_or_a_monitor_needs_no_entry_while_the_disk_is_fu
     assert result_commands(running, long, INCR, (), has_other_effects=False, is_disk_full=True)
 
 
-def test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it(
-    primary, secondary, running
-):
+def test_duplicate_forwarding_message_never_runs_a_script_twice(primary, secondary, running):
     primary.receive(secondary.messages[0])
     secondary.apply(entry_of(running))
     secondary.forward(EVAL)
@@ -192,7 +192,7 @@ def test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it
     assert not primary.messages
 
 
-def test_primary_forgets_the_requests_that_are_settled(primary, secondary):
+def test_primary_forgets_completed_forwarded_scripts(primary, secondary):
     for _ in range(50):
         secondary.forward(EVAL)
         primary.receive(secondary.messages.pop())
@@ -207,7 +207,7 @@ def test_primary_forgets_the_requests_that_are_settled(primary, secondary):
     [{"term": 2}, {"is_leader": False}, {"membership.get": lambda _: None}],
     ids=["term", "role", "member"],
 )
-def test_only_the_primary_of_its_term_looks_at_a_members_request(primary, secondary, change):
+def test_forwarded_script_is_ignored_for_a_wrong_term_role_or_sender(primary, secondary, change):
     secondary.forward(EVAL)
     primary.node.configure_mock(**change)
 
@@ -216,7 +216,7 @@ def test_only_the_primary_of_its_term_looks_at_a_members_request(primary, second
     assert not (primary.started or primary.messages)
 
 
-def test_lost_request_is_sent_again_ever_more_rarely(secondary):
+def test_lost_forwarded_script_is_resent_with_backoff(secondary):
     secondary.forward(EVAL)
 
     for _ in range(80):
@@ -226,7 +226,7 @@ def test_lost_request_is_sent_again_ever_more_rarely(secondary):
     assert len(secondary.messages) == 1 + len((0.25, 0.5, 1, 2, 4, 6, 8, 10))
 
 
-def test_request_without_effect_is_answered_once_the_secondary_has_what_it_saw(
+def test_secondary_answers_a_forwarded_read_only_script_only_after_catching_up(
     primary, secondary, running
 ):
     assert result_commands(running, ONE, [], (), has_other_effects=False) == []
@@ -240,7 +240,9 @@ def test_request_without_effect_is_answered_once_the_secondary_has_what_it_saw(
     assert secondary.outcomes == [ONE]
 
 
-def test_request_whose_answer_is_lost_is_not_run_again_but_returned(primary, secondary, running):
+def test_forwarded_script_with_a_lost_reply_gets_a_retry_error_instead_of_a_rerun(
+    primary, secondary, running
+):
     """The lost answer may yet arrive, and a second run may write."""
     running.on_done(ONE, 0)
     primary.receive(secondary.messages[0])
@@ -261,7 +263,7 @@ def test_request_whose_answer_is_lost_is_not_run_again_but_returned(primary, sec
     ],
     ids=["published", "monitored", "long"],
 )
-def test_request_that_wrote_nothing_may_need_an_entry(
+def test_forwarded_script_needs_a_log_entry_for_publish_monitor_or_a_long_reply(
     secondary, running, replies, monitored, has_other_effects
 ):
     running.wants_argv = True
@@ -281,7 +283,7 @@ def test_request_that_wrote_nothing_may_need_an_entry(
         (errors.OutcomeUnknownError("its entry may be committed"), []),
     ],
 )
-def test_failed_run_is_reported_only_if_it_certainly_had_no_effect(
+def test_forwarded_script_failure_is_reported_only_if_it_certainly_had_no_effect(
     primary, secondary, running, error, expected
 ):
     running.on_done(error, 0)
@@ -293,7 +295,7 @@ def test_failed_run_is_reported_only_if_it_certainly_had_no_effect(
     assert types_of(secondary.outcomes) == expected
 
 
-def test_refusal_keeps_its_code_and_text(primary, secondary, running):
+def test_error_of_a_forwarded_script_keeps_its_code_and_text(primary, secondary, running):
     running.on_done(errors.NoSpaceError("the disk is full"), 0)
 
     secondary.receive(*primary.messages)
@@ -303,7 +305,9 @@ def test_refusal_keeps_its_code_and_text(primary, secondary, running):
     assert (error.resp_code, str(error)) == (NoSpaceError.resp_code, "the disk is full")
 
 
-def test_request_is_settled_by_an_entry_of_a_later_term_and_by_nothing_less(secondary, running):
+def test_forwarded_script_is_retryable_only_after_an_entry_of_a_later_term_applies(
+    secondary, running
+):
     secondary.leader, secondary.node.term = WritableLeader("other", 2), 2
     secondary.wait(1)
     secondary.apply(term=1)
@@ -315,20 +319,22 @@ def test_request_is_settled_by_an_entry_of_a_later_term_and_by_nothing_less(seco
     assert types_of(secondary.outcomes) == [errors.AskAgainError]
 
 
-def test_request_whose_entry_comes_together_with_a_later_term_is_answered(secondary, running):
+def test_forwarded_script_is_answered_if_its_entry_applies_with_a_term_change(secondary, running):
     secondary.apply(entry_of(running), term=2)
 
     assert secondary.outcomes == [ONE]
 
 
-def test_snapshot_makes_the_outcome_unknown(secondary, running):
+def test_snapshot_install_makes_the_outcome_of_a_forwarded_script_unknown(secondary, running):
     secondary.forwarder.on_applied(AppliedChanges(is_snapshot=True))
 
     assert types_of(secondary.outcomes) == [errors.OutcomeUnknownError]
 
 
 @pytest.mark.parametrize(("has_leader", "wait_s"), [(False, OUTAGE_S), (True, WAIT_S_MAX + 10)])
-def test_unanswered_request_times_out_as_unknown(secondary, running, has_leader, wait_s):
+def test_unanswered_forwarded_script_times_out_with_an_unknown_outcome(
+    secondary, running, has_leader, wait_s
+):
     secondary.leader = secondary.leader if has_leader else None
     secondary.wait(wait_s)
     assert not secondary.outcomes
@@ -338,7 +344,7 @@ def test_unanswered_request_times_out_as_unknown(secondary, running, has_leader,
     assert types_of(secondary.outcomes) == [errors.OutcomeUnknownError]
 
 
-def test_request_that_arrives_after_its_deadline_does_not_start(primary, secondary):
+def test_forwarded_script_that_arrives_after_its_deadline_does_not_start(primary, secondary):
     secondary.forward(EVAL)
     primary.now_s = WAIT_S_MAX + 1
 
@@ -353,7 +359,7 @@ def test_request_that_arrives_after_its_deadline_does_not_start(primary, seconda
     ("leader", "expected"),
     [(WritableLeader("other", 2), errors.AskAgainError), (None, errors.NoLeaderError)],
 )
-def test_request_without_a_primary_is_held_and_then_returned(secondary, leader, expected):
+def test_secondary_without_a_primary_holds_a_script_before_failing_it(secondary, leader, expected):
     secondary.leader = None
     secondary.forward(EVAL)
     secondary.wait(1)
@@ -367,7 +373,7 @@ def test_request_without_a_primary_is_held_and_then_returned(secondary, leader, 
 
 
 @pytest.mark.parametrize("argvs", [[EVAL], [EVALSHA], [EVALSHA, EVAL, EVALSHA]], ids=len)
-def test_code_goes_to_each_primary_once(primary, secondary, argvs):
+def test_secondary_sends_a_script_body_to_the_primary_once_per_term(primary, secondary, argvs):
     secondary.cache.add_local(CODE)
 
     for term in (1, 1, 2, 2):
@@ -381,9 +387,7 @@ def test_code_goes_to_each_primary_once(primary, secondary, argvs):
         assert request.codes == {sha_of(CODE): CODE}
 
 
-def test_primary_that_has_evicted_the_code_gets_it_again_before_anything_runs(
-    primary, secondary, running
-):
+def test_secondary_resends_a_script_body_that_the_primary_has_evicted(primary, secondary, running):
     primary.cache.clear()
     secondary.forward([b"INCR", b"n"], EVALSHA)
     primary.receive(secondary.messages[-1])
@@ -398,7 +402,7 @@ def test_primary_that_has_evicted_the_code_gets_it_again_before_anything_runs(
 
 
 @pytest.mark.parametrize("long_part", ["argument", "code"])
-def test_long_request_is_logged(secondary, long_part):
+def test_large_script_request_is_forwarded_through_the_log(secondary, long_part):
     long = b"x" * MESSAGE_BYTES_MAX
     by_sha = [b"EVALSHA", secondary.cache.add_local(long), b"0"]
 
@@ -408,7 +412,7 @@ def test_long_request_is_logged(secondary, long_part):
     assert not secondary.messages
 
 
-def test_requests_are_logged_while_too_many_bytes_are_in_flight(secondary):
+def test_scripts_are_forwarded_through_the_log_while_too_many_bytes_are_in_flight(secondary):
     """Their messages would fill the queue that they share with PUBLISH."""
     argv = [*EVAL, b"x" * (MESSAGE_BYTES_MAX - 10_000)]
     for _ in range(5):
@@ -422,7 +426,7 @@ def test_requests_are_logged_while_too_many_bytes_are_in_flight(secondary):
     assert (len(secondary.messages), len(secondary.logged)) == (4, 2)
 
 
-def test_request_is_not_sent_again_into_a_backlog(secondary, running):
+def test_forwarded_script_is_not_resent_while_the_peer_link_has_a_backlog(secondary, running):
     secondary.node.peers.has_backlog.return_value = True
 
     secondary.wait(1)
@@ -430,13 +434,15 @@ def test_request_is_not_sent_again_into_a_backlog(secondary, running):
     assert len(secondary.messages) == 1
 
 
-def test_primary_that_can_not_serve_yet_is_not_asked_again_at_once(primary, running):
+def test_primary_that_cannot_serve_yet_triggers_no_immediate_script_retry(primary, running):
     running.on_done(errors.NoLeaderError("the last leader's lease has not run out"), 0)
 
     assert not primary.messages
 
 
-def test_long_run_survives_a_short_outage_and_keeps_its_outcome(primary, secondary, running):
+def test_long_running_forwarded_script_keeps_its_outcome_across_a_short_outage(
+    primary, secondary, running
+):
     """Else a script that an operator has killed would start again."""
     leader = secondary.leader
     for secondary.leader, seconds in (leader, OUTAGE_S + 1), (None, 1), (leader, OUTAGE_S + 1):
@@ -451,7 +457,7 @@ def test_long_run_survives_a_short_outage_and_keeps_its_outcome(primary, seconda
     assert [str(each) for each in secondary.outcomes] == ["Script killed"]
 
 
-def test_many_requests_are_sent_again_in_messages_of_bounded_size(primary, secondary, monkeypatch):
+def test_forwarded_scripts_are_resent_in_messages_of_bounded_size(primary, secondary, monkeypatch):
     monkeypatch.setattr(forwarded, "MESSAGE_BYTES_MAX", 5000)
     for _ in range(7):
         secondary.forward([*EVAL, b"x" * 2000])
@@ -465,9 +471,7 @@ def test_many_requests_are_sent_again_in_messages_of_bounded_size(primary, secon
 
 
 @pytest.mark.slow
-def test_forwarded_script_takes_one_entry_without_its_code_and_none_if_it_only_reads(
-    server, node, monkeypatch
-):
+def test_forwarded_script_logs_only_its_writes_in_one_entry(server, node, monkeypatch):
     agree_on(node.store, PROGRAM.level)
     forward_scripts_to_itself(server, monkeypatch)
 
@@ -481,7 +485,9 @@ def test_forwarded_script_takes_one_entry_without_its_code_and_none_if_it_only_r
 
 
 @pytest.mark.slow
-def test_entry_of_a_forwarded_script_is_only_for_its_term(server, node, monkeypatch):
+def test_entry_of_a_forwarded_script_is_proposed_only_for_the_current_term(
+    server, node, monkeypatch
+):
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
 

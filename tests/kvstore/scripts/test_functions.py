@@ -45,7 +45,9 @@ redis.register_function{
 )
 
 
-def test_function_writes_as_a_script_does(client: redis.Redis, node: PromptNode) -> None:
+def test_fcall_appends_to_the_log_only_if_the_function_writes(
+    client: redis.Redis, node: PromptNode
+) -> None:
     """The log has what it has done."""
     assert client.function_load(COUNT) == "counting"
     assert client.fcall("count", 1, "n", 5) == 5
@@ -70,7 +72,7 @@ def test_function_list_shows_what_a_library_has_registered(client: redis.Redis) 
     assert client.function_list(withcode=True) == [[*shown, functions, "library_code", COUNT]]
 
 
-def test_library_that_is_replaced_or_deleted_then_calls_see_it_at_once(client: redis.Redis) -> None:
+def test_fcall_sees_a_replaced_or_deleted_library_at_once(client: redis.Redis) -> None:
     client.function_load(library("a", "redis.register_function('f', function() return 1 end)"))
     assert client.fcall("f", 0) == 1
     new = library("a", "redis.register_function('f', function() return 2 end)")
@@ -84,7 +86,7 @@ def test_library_that_is_replaced_or_deleted_then_calls_see_it_at_once(client: r
         client.fcall("f", 0)
 
 
-def test_functions_then_a_transaction_calls_them_among_other_commands(client: redis.Redis) -> None:
+def test_fcall_works_in_a_transaction_with_other_commands(client: redis.Redis) -> None:
     client.function_load(COUNT)
     with client.pipeline() as transaction:
         transaction.set("n", 1)
@@ -99,7 +101,7 @@ def test_functions_survive_flushall(client: redis.Redis) -> None:
     assert client.fcall("count", 1, "n") == 1
 
 
-def test_dump_then_restore_brings_the_same_functions(client: redis.Redis) -> None:
+def test_function_dump_and_restore_round_trip(client: redis.Redis) -> None:
     client.function_load(COUNT)
     before = client.function_list(withcode=True)
     dump: Any = as_bytes(client).function_dump()
@@ -118,7 +120,7 @@ def as_bytes(client: redis.Redis) -> redis.Redis:
     return redis.Redis(port=client.connection_pool.connection_kwargs["port"])
 
 
-def test_two_libraries_when_they_are_loaded_at_once_then_both_are_there(
+def test_concurrent_function_loads_keep_all_libraries(
     client: redis.Redis, server: TCPServer
 ) -> None:
     def load(number: int) -> object:
@@ -132,7 +134,7 @@ def test_two_libraries_when_they_are_loaded_at_once_then_both_are_there(
     assert [client.fcall(f"f{number}", 0) for number in range(16)] == [*range(16)]
 
 
-def test_library_of_a_member_that_knows_none_is_refused(
+def test_functions_are_refused_until_all_members_support_them(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It would not understand the entry."""
@@ -144,7 +146,7 @@ def test_library_of_a_member_that_knows_none_is_refused(
     assert node.store.system_value(LIBRARIES) is None
 
 
-def test_libraries_when_they_are_too_large_then_the_last_one_is_refused(
+def test_function_load_beyond_the_library_size_limit_is_refused(
     client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(function_libraries, "LIBRARIES_BYTES_MAX", 1000)
@@ -154,7 +156,7 @@ def test_libraries_when_they_are_too_large_then_the_last_one_is_refused(
     assert client.fcall("count", 1, "n") == 1
 
 
-def test_user_who_may_not_write_then_may_call_functions_and_not_load_them(
+def test_read_only_user_can_call_read_only_functions_but_not_load_libraries(
     client: redis.Redis, server: TCPServer
 ) -> None:
     """What a function does is checked too."""
@@ -172,7 +174,7 @@ def test_user_who_may_not_write_then_may_call_functions_and_not_load_them(
             hers.function_load(COUNT, replace=True)
 
 
-def test_function_that_writes_nothing_then_a_pause_of_writes_does_not_hold_it_up(
+def test_client_pause_write_does_not_block_a_no_writes_function(
     client: redis.Redis, server: TCPServer
 ) -> None:
     client.function_load(COUNT)
@@ -185,7 +187,7 @@ def test_function_that_writes_nothing_then_a_pause_of_writes_does_not_hold_it_up
         assert writing.result() == 1
 
 
-def test_function_that_takes_long_then_stats_name_it_and_kill_ends_it(
+def test_function_stats_shows_an_endless_function_until_function_kill(
     client: redis.Redis, server: TCPServer
 ) -> None:
     client.function_load(

@@ -98,7 +98,7 @@ def run(sandbox: Sandbox, code: str, protocol: int = 2) -> str:
         ("redis.setresp(3) return tostring(redis.call('set').set.a)", "$4 true"),
     ],
 )
-def test_value_when_it_passes_between_lua_and_resp_then_as_in_redis(
+def test_values_convert_between_lua_and_resp_as_in_redis(
     sandbox: Sandbox, code: str, reply: str
 ) -> None:
     assert run(sandbox, code) == reply
@@ -115,7 +115,7 @@ def test_value_when_it_passes_between_lua_and_resp_then_as_in_redis(
         ),
     ],
 )
-def test_call_with_as_many_arguments_as_unpack_gives(
+def test_redis_call_accepts_as_many_arguments_as_unpack_returns(
     sandbox: Sandbox, call: str, reply: str
 ) -> None:
     code = "local words = {} for i = 1, 7999 do words[i] = i end return "
@@ -123,14 +123,14 @@ def test_call_with_as_many_arguments_as_unpack_gives(
     assert run(sandbox, code + call) == reply
 
 
-def test_number_in_a_call_is_written_with_17_digits(sandbox: Sandbox) -> None:
+def test_redis_call_formats_number_arguments_with_17_digits(sandbox: Sandbox) -> None:
     code = "return redis.call('echo', 1, 1.5, 2^53, 1e20, -0.1)"
 
     args = run(sandbox, code).split()[2::2]
     assert args == ["echo", "1", "1.5", "9007199254740992", "1e+20", "-0.10000000000000001"]
 
 
-def test_resp3_client_gets_the_types_of_resp3(sandbox: Sandbox) -> None:
+def test_script_returns_resp3_types_to_a_resp3_client(sandbox: Sandbox) -> None:
     code = """redis.setresp(3)
     return {true, {double=1.5}, {map={a=1}}, {set={b=true}}, {big_number='12'}, false,
             {verbatim_string={format='txt', string='x'}}}"""
@@ -158,7 +158,7 @@ def test_error_names_the_script_and_its_line(sandbox: Sandbox, code: str, text: 
     assert run(sandbox, code) == f"{text} script: <sha>, on @user_script:1."
 
 
-def test_script_that_is_no_lua_is_refused(sandbox: Sandbox) -> None:
+def test_script_with_a_syntax_error_is_refused(sandbox: Sandbox) -> None:
     with pytest.raises(ScriptError, match=r"^Error compiling script \(new function\): user_sc"):
         sandbox.compile(b"return (")
 
@@ -178,7 +178,7 @@ def test_script_that_is_no_lua_is_refused(sandbox: Sandbox) -> None:
         "math.random = nil",
     ],
 )
-def test_script_leaves_no_trace_for_others(sandbox: Sandbox, code: str) -> None:
+def test_script_cannot_modify_shared_lua_globals(sandbox: Sandbox, code: str) -> None:
     """All clients share one Lua."""
     assert run(sandbox, code).startswith("-ERR")
 
@@ -202,11 +202,13 @@ def test_script_leaves_no_trace_for_others(sandbox: Sandbox, code: str) -> None:
         ),
     ],
 )
-def test_library_passes_for_a_table(sandbox: Sandbox, code: str, reply: str) -> None:
+def test_read_only_lua_library_behaves_like_a_plain_table(
+    sandbox: Sandbox, code: str, reply: str
+) -> None:
     assert run(sandbox, code) == reply
 
 
-def test_copy_of_a_library_is_the_script_s_own(sandbox: Sandbox) -> None:
+def test_script_cannot_modify_a_lua_library_through_pairs(sandbox: Sandbox) -> None:
     """What ``pairs`` goes through can be caught, and changed."""
     run(sandbox, "local _, found = pairs(string) found.format = nil found.new = 1")
 
@@ -214,7 +216,9 @@ def test_copy_of_a_library_is_the_script_s_own(sandbox: Sandbox) -> None:
 
 
 @pytest.mark.parametrize("call", ["rawset(_G, 'x', 1)", "setmetatable(_G, {})"])
-def test_change_of_a_library_is_refused_with_the_redis_error(sandbox: Sandbox, call: str) -> None:
+def test_modifying_lua_globals_fails_with_the_same_error_as_in_redis(
+    sandbox: Sandbox, call: str
+) -> None:
     text = "Attempt to modify a readonly table"
 
     assert run(sandbox, call) == f"-ERR {text} script: <sha>, on @user_script:1."
@@ -230,7 +234,7 @@ def test_change_of_a_library_is_refused_with_the_redis_error(sandbox: Sandbox, c
         ("type()", "bad argument #1 to 'type' (value expected)"),
     ],
 )
-def test_mistake_in_a_call_names_the_line_of_the_script(
+def test_bad_argument_to_a_lua_builtin_names_the_script_line(
     sandbox: Sandbox, call: str, text: str
 ) -> None:
     reply = run(sandbox, f"\nlocal x = {call}")
@@ -245,7 +249,7 @@ def test_mistake_in_a_call_names_the_line_of_the_script(
         *("getfenv", "setfenv", "newproxy", "print"),
     ],
 )
-def test_script_can_not_reach(sandbox: Sandbox, name: str) -> None:
+def test_script_cannot_access_unsafe_lua_globals(sandbox: Sandbox, name: str) -> None:
     """Neither by its name, nor through code that it makes."""
     for code in (f"return {name}", f"return loadstring('return {name}')()", f"return _G.{name}"):
         assert f"nonexistent global variable '{name}'" in run(sandbox, code)
@@ -261,7 +265,7 @@ def test_script_can_not_load_compiled_code(sandbox: Sandbox) -> None:
 @pytest.mark.parametrize(
     "bounds", ["-1, 2^31 - 1", "-2^31, 2^31 - 1", "0, 2^31 - 1", "0/0, 1", "1, 1e300", "1, 8001"]
 )
-def test_script_can_not_unpack_more_than_lua_can_count(sandbox: Sandbox, bounds: str) -> None:
+def test_lua_unpack_refuses_huge_ranges(sandbox: Sandbox, bounds: str) -> None:
     """It would write beyond Lua's memory."""
     assert "too many results to unpack" in run(sandbox, f"return {{unpack({{}}, {bounds})}}")
 
@@ -282,7 +286,7 @@ def test_script_can_not_unpack_more_than_lua_can_count(sandbox: Sandbox, bounds:
         ),
     ],
 )
-def test_function_when_lua_would_write_beyond_its_stack_then_it_is_refused(
+def test_vararg_function_that_could_overflow_the_lua_stack_is_refused(
     sandbox: Sandbox, code: str, is_refused: bool
 ) -> None:
     why = "a function with '...' may have one other parameter at most"
@@ -334,7 +338,7 @@ def test_script_sees_no_python_object_when_it_passes_odd_values(
     assert run(sandbox, code) == f"*2 ${len(kind)} {kind} {text}"
 
 
-def test_python_object_when_a_script_has_one_all_the_same_then_it_is_of_no_use(
+def test_python_object_leaked_to_a_script_cannot_be_inspected_or_changed(
     sandbox: Sandbox,
 ) -> None:
     """The second wall: it can't be looked into, and the way to call others can't be changed."""
@@ -353,7 +357,7 @@ def test_python_object_when_a_script_has_one_all_the_same_then_it_is_of_no_use(
     assert reply == b"$32\r\nuserdata false false false false\r\n"
 
 
-def test_command_that_meets_a_bug_ends_the_sandbox() -> None:
+def test_script_cannot_catch_an_internal_exception_of_a_command() -> None:
     """What it has changed may be half done. A script can't catch that and go on."""
 
     def call(argv: Sequence[bytes]) -> Reply:
@@ -369,7 +373,7 @@ def test_command_that_meets_a_bug_ends_the_sandbox() -> None:
 
 
 @pytest.mark.slow
-def test_large_reply_when_lua_has_no_memory_for_it_then_it_is_an_error(sandbox: Sandbox) -> None:
+def test_redis_call_reply_beyond_the_lua_memory_limit_is_an_error(sandbox: Sandbox) -> None:
     code = """local kept = {}
     for i = 1, 9 do
       local reply = redis.pcall('large', i)
@@ -381,7 +385,7 @@ def test_large_reply_when_lua_has_no_memory_for_it_then_it_is_an_error(sandbox: 
     assert run(sandbox, "return #redis.call('large', 'x')") == f":{MEMORY_BYTES_MAX // 4}"
 
 
-def test_huge_table_ends_in_an_error(sandbox: Sandbox) -> None:
+def test_script_that_exhausts_lua_memory_gets_an_error(sandbox: Sandbox) -> None:
     """And the next script runs."""
     code = "local s = 'x' while true do s = s .. s end"
 
@@ -389,7 +393,7 @@ def test_huge_table_ends_in_an_error(sandbox: Sandbox) -> None:
     assert run(sandbox, "return 1") == ":1"
 
 
-def test_random_numbers_when_a_script_has_set_a_seed_then_others_go_on(sandbox: Sandbox) -> None:
+def test_math_randomseed_does_not_affect_later_scripts(sandbox: Sandbox) -> None:
     """The numbers after a seed are those of Redis."""
     seeded = "math.randomseed(1) return {math.random(1000000), math.random(10)}"
 
@@ -401,7 +405,7 @@ def test_random_numbers_when_a_script_has_set_a_seed_then_others_go_on(sandbox: 
     )
 
 
-def test_options_of_a_library_end_with_the_script(sandbox: Sandbox) -> None:
+def test_cjson_options_do_not_outlive_the_script(sandbox: Sandbox) -> None:
     """In Redis they stay for all that follow."""
     for _ in range(2):
         code = "local text = cjson.encode(1 / 3) cjson.encode_number_precision(3) return text"
@@ -420,7 +424,7 @@ def test_options_of_a_library_end_with_the_script(sandbox: Sandbox) -> None:
         ("bit.band, print", "number expected, got function"),
     ],
 )
-def test_library_when_its_input_is_hostile_then_it_fails_soon(
+def test_lua_libraries_reject_hostile_input_with_an_error(
     sandbox: Sandbox, call: str, mistake: str
 ) -> None:
     """With a text: nothing of Python comes along."""
@@ -430,7 +434,9 @@ def test_library_when_its_input_is_hostile_then_it_fails_soon(
 
 
 @pytest.mark.parametrize("name", ["string", "redis.call", "KEYS", "_G", "pcall"])
-def test_library_that_loads_can_only_register_functions(sandbox: Sandbox, name: str) -> None:
+def test_library_code_can_only_register_functions_during_function_load(
+    sandbox: Sandbox, name: str
+) -> None:
     """Scripts that come after it see what they saw before."""
     with pytest.raises(ScriptError, match=r"^Error registering functions: ERR user_function:2: "):
         sandbox.load_library(f"\nlocal found = {name}".encode())
@@ -440,7 +446,7 @@ def test_library_that_loads_can_only_register_functions(sandbox: Sandbox, name: 
 
 
 @pytest.mark.slow
-def test_library_that_loads_for_long_is_ended(sandbox: Sandbox) -> None:
+def test_function_load_times_out_on_an_endless_library(sandbox: Sandbox) -> None:
     """Its functions may take longer when they are called."""
     mistake = r"^Error registering functions: ERR FUNCTION LOAD timeout$"
     with pytest.raises(ScriptError, match=mistake):
@@ -452,7 +458,7 @@ def test_library_that_loads_for_long_is_ended(sandbox: Sandbox) -> None:
     assert sandbox.run(functions[b"f"].callback, b"f", [], [], 2, is_function=True) == b":1\r\n"
 
 
-def test_function_keeps_what_its_library_has_set(sandbox: Sandbox) -> None:
+def test_function_keeps_its_library_locals_between_calls(sandbox: Sandbox) -> None:
     functions = sandbox.load_library(
         b"local n = 0 redis.register_function('f', function(keys, args)"
         b" n = n + 1 return {n, keys[1], #args} end)"

@@ -100,7 +100,7 @@ def some_calls(rng: random.Random) -> list[Argv]:
         Conditions(level=6),
     ],
 )
-def test_preadmitted_calls_have_the_replies_writes_and_statistics_of_checked_ones(
+def test_script_calls_that_skip_checks_behave_like_fully_checked_calls(
     conditions: Conditions,
 ) -> None:
     calls = some_calls(random.Random(repr(conditions)))
@@ -114,7 +114,7 @@ def test_preadmitted_calls_have_the_replies_writes_and_statistics_of_checked_one
 
 
 @pytest.mark.parametrize("permissions", [b"~* &* +@all", b"~s* ~list +@all -@dangerous"])
-def test_valid_calls_of_a_queue_are_not_validated_twice(permissions: bytes) -> None:
+def test_common_queue_commands_in_a_script_are_not_validated_twice(permissions: bytes) -> None:
     commands = ("XADD stream MAXLEN ~ 9 * a 1", "rpoplpush list s2", "SET s3 1 PX 9", "EXISTS s3")
     calls = [command.encode().split() for command in commands]
 

@@ -88,7 +88,7 @@ class Script:
     ],
 )
 @pytest.mark.parametrize("name", [b"bull:queue1:%b", b"{q}/%b:logs", b"%b", b"%b.v2"])
-def test_keys_with_elements_of_a_reply_come_together(
+def test_prefetcher_batches_keys_named_after_the_elements_of_a_reply(
     reply: Reply, elements: Sequence[bytes], name: bytes
 ) -> None:
     script = Script(reply)
@@ -100,7 +100,7 @@ def test_keys_with_elements_of_a_reply_come_together(
 
 
 @pytest.mark.parametrize("elements", [IDS, UUIDS], ids=["numbers", "uuids"])
-def test_element_may_follow_a_letter(elements: Sequence[bytes]) -> None:
+def test_prefetcher_matches_a_key_prefix_without_a_separator(elements: Sequence[bytes]) -> None:
     script = Script(elements).go(b"job%b" % element for element in elements)
 
     assert script.questions_count < 30
@@ -109,7 +109,7 @@ def test_element_may_follow_a_letter(elements: Sequence[bytes]) -> None:
 @pytest.mark.parametrize(
     "numbers", [range(1, 3000), range(3000, 0, -1), range(0, 300_000, 100)], ids=str
 )
-def test_numbered_keys_come_together(numbers: Iterable[int]) -> None:
+def test_prefetcher_batches_sequentially_numbered_keys(numbers: Iterable[int]) -> None:
     """Without any list. Scripts may go up, down, or leave some out."""
     script = Script().go(b"job:%d:data" % number for number in numbers)
 
@@ -117,7 +117,7 @@ def test_numbered_keys_come_together(numbers: Iterable[int]) -> None:
     assert len(script.came) <= 256
 
 
-def test_keys_of_one_command_come_together() -> None:
+def test_prefetcher_batches_the_related_keys_of_multi_key_commands() -> None:
     """As those that BullMQ deletes with each job."""
     script = Script(UUIDS)
 
@@ -129,7 +129,7 @@ def test_keys_of_one_command_come_together() -> None:
     assert not script.came
 
 
-def test_several_lists_may_alternate() -> None:
+def test_prefetcher_follows_two_interleaved_lists() -> None:
     others = [b"mail-" + each for each in UUIDS]
     script = Script(UUIDS, others)
 
@@ -139,7 +139,7 @@ def test_several_lists_may_alternate() -> None:
     assert not script.came
 
 
-def test_replies_of_the_keys_themselves_do_not_displace_the_list() -> None:
+def test_prefetcher_keeps_following_a_list_despite_replies_in_between() -> None:
     script = Script(UUIDS)
 
     for element in UUIDS:
@@ -149,7 +149,7 @@ def test_replies_of_the_keys_themselves_do_not_displace_the_list() -> None:
     assert script.questions_count < 30
 
 
-def test_next_script_begins_with_as_many_as_the_last_one_needed() -> None:
+def test_prefetch_window_carries_over_to_the_next_script() -> None:
     first = Script(UUIDS).go(b"job:" + each for each in UUIDS[:100])
     first.ahead.end_script()
 
@@ -158,7 +158,7 @@ def test_next_script_begins_with_as_many_as_the_last_one_needed() -> None:
     assert second.questions_count < 4
 
 
-def test_scripts_that_take_one_element_each_get_others_again_after_wrong_guesses() -> None:
+def test_prefetching_for_queue_pops_resumes_after_wrong_guesses() -> None:
     ahead = Prefetcher()
     for at in range(0, 500, 50):  # others have taken those between
         Script(ahead=ahead).take(UUIDS, at)
@@ -174,7 +174,7 @@ def test_scripts_that_take_one_element_each_get_others_again_after_wrong_guesses
 
 
 @pytest.mark.parametrize("elements", [[], UUIDS, IDS], ids=["no list", "uuids", "numbers"])
-def test_keys_at_random_bring_hardly_any_others(elements: Sequence[bytes]) -> None:
+def test_random_key_access_prefetches_almost_nothing(elements: Sequence[bytes]) -> None:
     rng = random.Random(3)
 
     script = Script(elements).go(b"job:" + each for each in rng.sample(elements or IDS, 1000))
@@ -182,7 +182,7 @@ def test_keys_at_random_bring_hardly_any_others(elements: Sequence[bytes]) -> No
     assert len(script.came) < 30
 
 
-def test_script_that_needs_one_key_of_each_list_soon_gets_no_others() -> None:
+def test_prefetcher_stops_for_scripts_that_use_one_key_per_list() -> None:
     ahead = Prefetcher()
     for at in range(0, 3000, 10):
         script = Script(UUIDS[at : at + 10], ahead=ahead).go([b"job:" + UUIDS[at]])
@@ -192,7 +192,7 @@ def test_script_that_needs_one_key_of_each_list_soon_gets_no_others() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_no_more_is_asked_in_vain_than_twice_of_what_was_needed(seed: int) -> None:
+def test_wasted_prefetches_stay_below_twice_the_keys_used(seed: int) -> None:
     """Whatever scripts do, but for a few keys at the start."""
     rng = random.Random(seed)
     script = Script(UUIDS, IDS)
@@ -205,7 +205,7 @@ def test_no_more_is_asked_in_vain_than_twice_of_what_was_needed(seed: int) -> No
     assert len(script.came) < 2 * len(script.known) + 50
 
 
-def test_long_list_is_scanned_incrementally() -> None:
+def test_prefetcher_scans_a_long_reply_lazily() -> None:
     """Nothing of it before a key is missing."""
 
     class Long(list[bytes]):
@@ -228,7 +228,7 @@ def test_long_list_is_scanned_incrementally() -> None:
 @pytest.mark.parametrize(
     "name", [b":" * 60_000, b"1a" * 30_000, b"", b"\xff:\x00", b"::1::"], ids=len
 )
-def test_strange_names_do_no_harm(name: bytes) -> None:
+def test_odd_key_names_trigger_few_prefetches(name: bytes) -> None:
     script = Script(UUIDS, [b"", b":", b"1", b"\x00"])
 
     script.go([name, name + b"1", b"1" + name])
@@ -236,7 +236,7 @@ def test_strange_names_do_no_harm(name: bytes) -> None:
     assert len(script.came) < 20
 
 
-def test_numbered_jobs_when_their_queue_is_empty_after_each_then_they_are_prefetched() -> None:
+def test_prefetcher_predicts_numbered_jobs_even_if_the_queue_runs_empty() -> None:
     script = Script()
 
     for number in range(1, 200):

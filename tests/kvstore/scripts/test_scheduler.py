@@ -117,7 +117,7 @@ def test_script_that_raises_an_error_keeps_what_it_has_written(
     assert (first, last) == (1, 2)
 
 
-def test_script_when_clocks_are_set_then_sees_the_idle_times_that_others_see(
+def test_script_sees_correct_xpending_idle_times_after_a_clock_adjustment(
     connect: Connect, node: PromptNode
 ) -> None:
     client = connect()
@@ -133,7 +133,7 @@ def test_script_when_clocks_are_set_then_sees_the_idle_times_that_others_see(
     assert int(pending["time_since_delivered"]) < 600_000
 
 
-def test_script_that_writes_nothing_then_a_pause_of_writes_does_not_hold_it_up(
+def test_client_pause_write_does_not_block_a_no_writes_script(
     connect: Connect,
 ) -> None:
     """As in Redis, by its first line."""
@@ -151,7 +151,7 @@ def test_script_that_writes_nothing_then_a_pause_of_writes_does_not_hold_it_up(
 
 @pytest.mark.parametrize("is_forwarded", [False, True])
 @pytest.mark.parametrize("call", ["'GET', 'a'", "'HGET', 'h', 'f'", "'SORT_RO', 'a'"])
-def test_script_that_reads_an_expired_key_during_a_pause_then_is_answered_and_deletes_nothing(
+def test_script_reads_an_expired_key_as_missing_without_deleting_it_during_client_pause(
     server, node, clock, monkeypatch, call: str, is_forwarded: bool
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -170,7 +170,7 @@ def test_script_that_reads_an_expired_key_during_a_pause_then_is_answered_and_de
         client.client_unpause()
 
 
-def test_script_that_fails_then_it_is_counted_as_other_errors_are(
+def test_script_errors_count_in_errorstats_by_error_code(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By its error code, alone and among other requests. The number of codes is bounded."""
@@ -195,7 +195,7 @@ def test_script_that_fails_then_it_is_counted_as_other_errors_are(
     assert client.info("commandstats")["cmdstat_eval"]["failed_calls"] == 3
 
 
-def test_calls_of_scripts_count_as_in_redis(connect: Connect) -> None:
+def test_script_calls_count_in_commandstats_as_in_redis(connect: Connect) -> None:
     """The same requests gave these figures with Redis 7.0.15."""
     client = connect()
     client.set("text", "x")
@@ -247,7 +247,9 @@ def test_monitor_shows_what_scripts_call(connect: Connect) -> None:
     assert calls == [b'[3 lua] "SELECT" "3"', b'[3 lua] "SET" "a" "b c"']
 
 
-def test_keys_that_scripts_use_are_in_use_for_a_cache(connect: Connect, server: TCPServer) -> None:
+def test_keys_read_by_a_script_count_as_accessed_for_lfu_eviction(
+    connect: Connect, server: TCPServer
+) -> None:
     """Also those that a script has not named as its keys."""
     client = connect()
     client.config_set("maxmemory-policy", "allkeys-lfu")
@@ -272,9 +274,7 @@ def run_on_threads(connect: Connect, count: int, job: Callable[[redis.Redis], No
             future.result()
 
 
-def test_scripts_of_many_clients_are_done_one_after_the_other(
-    connect: Connect, node: PromptNode
-) -> None:
+def test_scripts_of_concurrent_clients_run_atomically(connect: Connect, node: PromptNode) -> None:
     """Each script reads what the last one wrote, even with ordinary writes in between."""
     numbers: list[int] = []
 
@@ -288,7 +288,7 @@ def test_scripts_of_many_clients_are_done_one_after_the_other(
     assert sorted(numbers) == list(range(1, 481))
 
 
-def test_scripts_that_wait_share_an_entry(
+def test_queued_scripts_share_a_log_entry(
     connect: Connect, node: PromptNode, server: TCPServer
 ) -> None:
     """That keeps a hot key fast. They wait here because one of them takes long."""
@@ -307,7 +307,7 @@ def test_scripts_that_wait_share_an_entry(
     assert len(node.entries) - entries < 9
 
 
-def test_script_that_never_ends_holds_up_no_plain_write(
+def test_endless_script_blocks_no_plain_write(
     clock: SteppedClock, connect: Connect, server: TCPServer
 ) -> None:
     """SCRIPT KILL ends it, and nothing of it is done, not even what it wrote before."""
@@ -328,7 +328,9 @@ def test_script_that_never_ends_holds_up_no_plain_write(
     assert client.eval(INCREMENT, 1, "n") == 1
 
 
-def test_script_that_has_ended_then_nobody_can_kill_it(connect: Connect, node: PromptNode) -> None:
+def test_script_kill_cannot_kill_a_finished_script_whose_writes_are_in_flight(
+    connect: Connect, node: PromptNode
+) -> None:
     """Its writes are in flight. OK would mean that none of them takes effect."""
     client = connect()
     node.disk_hangs = True
@@ -344,7 +346,7 @@ def test_script_that_has_ended_then_nobody_can_kill_it(connect: Connect, node: P
             slow.result()
 
 
-def test_script_that_ends_while_it_is_killed_then_nothing_of_it_is_done(
+def test_script_that_finishes_during_script_kill_has_no_effect(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its results were already in flight when SCRIPT KILL replied OK."""
@@ -389,9 +391,7 @@ def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServe
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how long others worked")
-def test_script_when_its_process_gets_no_processor_then_that_time_does_not_count(
-    connect: Connect, server: TCPServer
-) -> None:
+def test_script_time_limit_excludes_time_without_cpu(connect: Connect, server: TCPServer) -> None:
     scripts = server.service.scripts
     scripts.script_s_max = 3.0
     assert connect().eval("return 1", 0) == 1  # the process has started
@@ -409,7 +409,7 @@ def test_script_when_its_process_gets_no_processor_then_that_time_does_not_count
 
 
 @pytest.mark.parametrize(("threshold_ms", "seconds"), [(10, 5), (60_000, 60), (0, math.inf)])
-def test_busy_threshold_when_it_is_long_then_scripts_have_more_time(
+def test_busy_reply_threshold_can_raise_but_not_lower_the_script_time_limit(
     connect: Connect, server: TCPServer, threshold_ms: int, seconds: float
 ) -> None:
     """Applications that expect BUSY lower it, which must not kill their scripts sooner."""
@@ -418,7 +418,7 @@ def test_busy_threshold_when_it_is_long_then_scripts_have_more_time(
     assert server.service.scripts.script_s_max == seconds
 
 
-def test_script_worker_when_its_server_is_gone_then_exits(
+def test_script_worker_exits_when_its_server_is_gone(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even amid an endless script, and after the machine has slept."""
@@ -438,7 +438,7 @@ def test_script_worker_when_its_server_is_gone_then_exits(
             endless.result()
 
 
-def test_script_that_asks_for_keys_without_end_is_killed_too(
+def test_script_that_reads_keys_endlessly_is_killed_at_the_time_limit(
     connect: Connect, server: TCPServer
 ) -> None:
     """And it holds up no plain write, though the process never falls silent."""
@@ -455,7 +455,7 @@ def test_script_that_asks_for_keys_without_end_is_killed_too(
 
 
 @pytest.mark.usefixtures("real_time")
-def test_short_script_when_others_never_end_then_it_is_answered(
+def test_endless_scripts_do_not_starve_a_short_script(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However soon their clients send them again."""
@@ -479,7 +479,7 @@ def test_short_script_when_others_never_end_then_it_is_answered(
 
 
 @pytest.mark.usefixtures("real_time")
-def test_slow_script_when_others_wait_then_it_is_done_after_them(
+def test_slow_script_is_restarted_after_waiting_scripts_have_run(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It begins again, and nothing of its first attempt is left."""
@@ -514,7 +514,7 @@ def fill_cache(client: redis.Redis, count: int = 2000) -> None:
 
 
 @pytest.mark.parametrize("code", FLUSHES.values(), ids=FLUSHES)
-def test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts(
+def test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes(
     clock: SteppedClock,
     connect: Connect,
     server: TCPServer,
@@ -556,7 +556,7 @@ def test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts(
     ["redis.call('KEYS', 'none')", "redis.call('DBSIZE')", DELETE_EACH],
     ids=["keys", "dbsize", "deletions"],
 )
-def test_endless_loop_after_progress_holds_up_nobody(
+def test_script_that_loops_after_making_progress_blocks_no_other_client(
     clock: SteppedClock, connect: Connect, server: TCPServer, start: str
 ) -> None:
     client, is_looping = connect(), threading.Event()
@@ -580,7 +580,7 @@ def test_endless_loop_after_progress_holds_up_nobody(
     [("'KEYS', 'none'", [True, True, False]), ("'SCAN', 0", [False, False, False])],
     ids=["keys", "scan"],
 )
-def test_listing_the_names_earns_no_time_beyond_keys(
+def test_keys_command_extends_how_long_a_script_may_block_writes_but_scan_does_not(
     clock: SteppedClock,
     connect: Connect,
     server: TCPServer,
@@ -611,7 +611,7 @@ def test_listing_the_names_earns_no_time_beyond_keys(
     assert [seen[b"NAMES"], seen[b"PROGRESS"], seen[b"CALL"]] == closed
 
 
-def test_report_of_progress_counts_before_the_next_check(
+def test_script_progress_report_is_handled_before_the_next_timeout_check(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the gate could open just as the first deletion is reported."""
@@ -639,7 +639,7 @@ def test_report_of_progress_counts_before_the_next_check(
     assert set(checks) == {0}
 
 
-def test_flush_that_a_write_has_overtaken_runs_again(
+def test_script_that_deletes_all_keys_reruns_after_a_concurrent_write(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has fetched no values, and still conflicts with a change of any key."""
@@ -659,7 +659,7 @@ def test_flush_that_a_write_has_overtaken_runs_again(
     assert client.dbsize() == 0
 
 
-def test_consecutive_deletions_are_few_commands_in_the_log(
+def test_consecutive_dels_of_a_script_are_merged_in_the_log(
     connect: Connect, node: PromptNode
 ) -> None:
     client = connect()
@@ -677,7 +677,7 @@ def test_consecutive_deletions_are_few_commands_in_the_log(
     assert client.info("commandstats")["cmdstat_del"]["calls"] == 2003
 
 
-def test_slow_script_when_others_write_all_the_time_then_it_is_done(connect: Connect) -> None:
+def test_slow_script_completes_despite_continuous_writes(connect: Connect) -> None:
     """Their writes wait for as long as it needs, once it has been overtaken."""
     writer, is_over = connect(), threading.Event()
 
@@ -695,7 +695,7 @@ def test_slow_script_when_others_write_all_the_time_then_it_is_done(connect: Con
 
 
 @pytest.mark.usefixtures("connect")
-def test_scripts_that_do_much_together_then_run_in_several_batches(
+def test_scripts_with_large_replies_are_split_into_several_batches(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Other writes wait for one batch only. Large replies take as long as slow scripts."""
@@ -718,7 +718,7 @@ def test_scripts_that_do_much_together_then_run_in_several_batches(
     assert len(node.entries) >= 5
 
 
-def test_worker_that_sends_nonsense_is_killed(
+def test_script_worker_that_sends_malformed_messages_is_killed(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A script that broke out of Lua could make it say anything. The node takes no harm."""
@@ -745,12 +745,12 @@ def test_worker_that_sends_nonsense_is_killed(
 
 
 @pytest.mark.parametrize("line", ["'EVAL', 'return 1', 0", "'SESSION', 'OPEN'", "'MULTI'"])
-def test_script_may_not_call_what_is_no_command_on_keys(connect: Connect, line: str) -> None:
+def test_script_cannot_call_eval_session_or_multi(connect: Connect, line: str) -> None:
     with pytest.raises(redis.ResponseError, match="This Redis command is not allowed from script"):
         connect().eval(f"return redis.call({line})", 0)
 
 
-def test_script_in_a_transaction_is_a_part_of_it(connect: Connect) -> None:
+def test_eval_in_multi_is_part_of_the_transaction(connect: Connect) -> None:
     """With what stands before and behind it, and under the condition of a watched key."""
     client, other = connect(), connect()
     with client.pipeline() as pipe:
@@ -770,7 +770,7 @@ def test_script_in_a_transaction_is_a_part_of_it(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("session", ["OPEN", "CLOSE 1", "DO 1 1 1 SET k v"])
-def test_session_beside_a_script_in_a_transaction_is_refused_alone(
+def test_session_command_beside_a_script_in_multi_fails_without_aborting_exec(
     connect: Connect, session: str
 ) -> None:
     pipe = connect().pipeline()
@@ -782,7 +782,7 @@ def test_session_beside_a_script_in_a_transaction_is_refused_alone(
 
 
 @pytest.mark.usefixtures("real_time")
-def test_scripts_of_one_batch_when_they_ask_for_the_time_then_each_gets_its_own(
+def test_scripts_of_one_batch_get_distinct_time_replies(
     connect: Connect,
 ) -> None:
     """Rate limiters name requests by time. The clock is frozen in a script; TIME counts on from it."""
@@ -831,7 +831,7 @@ def test_script_in_the_text_protocol_is_refused(server: TCPServer, node: PromptN
         assert connection.ask("GET k")["status"] == "NOT_FOUND"
 
 
-def test_script_without_lupa_says_what_to_install(
+def test_eval_without_the_lupa_package_says_what_to_install(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server itself runs without any package."""
@@ -843,7 +843,7 @@ def test_script_without_lupa_says_what_to_install(
     assert client.set("a", 1)
 
 
-def test_script_when_lupa_has_another_lua_then_the_error_says_so(
+def test_eval_explains_a_lupa_package_without_lua_5_1(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """As the package of Debian."""
@@ -856,7 +856,7 @@ def test_script_when_lupa_has_another_lua_then_the_error_says_so(
         connect().eval("return 1", 0)
 
 
-def test_script_when_its_process_can_not_begin_then_the_error_does_not_blame_it(
+def test_eval_reports_a_script_worker_that_failed_to_start(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cause is on the node's stderr."""
@@ -867,7 +867,7 @@ def test_script_when_its_process_can_not_begin_then_the_error_does_not_blame_it(
 
 
 @pytest.mark.parametrize("version", [[], ["0.5.9"]])
-def test_worker_when_an_upgrade_has_replaced_the_code_then_it_says_what_to_do(
+def test_script_worker_of_another_version_asks_for_a_node_restart(
     version: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node still runs the old version, and speaks the old protocol to the worker."""
@@ -877,7 +877,7 @@ def test_worker_when_an_upgrade_has_replaced_the_code_then_it_says_what_to_do(
         script_process.main()
 
 
-def test_script_when_memory_is_short_then_its_flags_decide(
+def test_script_over_maxmemory_runs_only_with_no_writes_or_allow_oom(
     connect: Connect, server: TCPServer
 ) -> None:
     """Whoever says allow-oom may go beyond the limit, as in Redis."""
@@ -902,7 +902,7 @@ def test_script_when_memory_is_short_then_its_flags_decide(
         ("kvstore.scripts.scheduler.encode_batch", MemoryError("no room for the entry")),
     ],
 )
-def test_script_when_anything_goes_wrong_then_the_node_goes_on(
+def test_node_survives_an_internal_error_while_running_a_script(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, target: str, error: Exception
 ) -> None:
     """Otherwise the next primary would run the script too, and crash as well."""
@@ -916,7 +916,7 @@ def test_script_when_anything_goes_wrong_then_the_node_goes_on(
 
 
 @pytest.mark.usefixtures("connect")
-def test_script_when_its_user_was_deleted_before_it_ran_then_it_may_do_nothing(
+def test_queued_script_of_a_deleted_user_cannot_run_commands(
     server: TCPServer,
 ) -> None:
     """Otherwise it could read what was written since."""
@@ -931,7 +931,7 @@ def test_script_when_its_user_was_deleted_before_it_ran_then_it_may_do_nothing(
 
 
 @pytest.mark.usefixtures("connect")
-def test_scripts_when_one_meets_a_mistake_of_the_server_then_the_others_are_done(
+def test_internal_error_in_one_script_does_not_fail_the_rest_of_its_batch(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ends: SimpleQueue[tuple[bytes, object]] = SimpleQueue()
@@ -963,7 +963,7 @@ def test_scripts_when_one_meets_a_mistake_of_the_server_then_the_others_are_done
     assert ends.empty()
 
 
-def test_script_when_it_looks_for_keys_then_it_finds_all(connect: Connect) -> None:
+def test_scan_keys_and_dbsize_in_a_script_see_its_own_writes(connect: Connect) -> None:
     client = connect()
     client.mset({"a": 1, "b": 2})
     code = """redis.call('SET', 'c', 3)
@@ -977,7 +977,7 @@ def test_script_when_it_looks_for_keys_then_it_finds_all(connect: Connect) -> No
     assert (matching, has_some, count) == ([b"a"], 1, 2)
 
 
-def test_script_when_it_swaps_databases_then_it_sees_the_keys_of_the_other(
+def test_script_sees_the_swapped_keys_after_swapdb(
     connect: Connect,
 ) -> None:
     client = connect()
@@ -994,7 +994,7 @@ def test_script_when_it_swaps_databases_then_it_sees_the_keys_of_the_other(
     assert client.eval("return redis.call('GET', 'a')", 0) == b"a1"
 
 
-def test_expired_key_when_a_script_scans_then_it_is_deleted_permanently(
+def test_scan_in_a_script_records_key_expiry_in_the_log(
     clock: SteppedClock, connect: Connect, node: PromptNode
 ) -> None:
     """Another primary's clock may be behind. So the log has to say that the key has expired."""
@@ -1010,7 +1010,7 @@ def test_expired_key_when_a_script_scans_then_it_is_deleted_permanently(
     assert node.store.last_stamp_ms >= deadline_ms
 
 
-def test_script_when_a_key_expires_at_a_unix_timestamp_then_keeps_it(connect: Connect) -> None:
+def test_script_preserves_an_exat_expiry_time(connect: Connect) -> None:
     client, unix_s = connect(), 4102444800
 
     client.eval("return redis.call('SET', KEYS[1], 1, 'EXAT', ARGV[1])", 1, "n", unix_s)
@@ -1019,7 +1019,7 @@ def test_script_when_a_key_expires_at_a_unix_timestamp_then_keeps_it(connect: Co
     assert client.expiretime("n") == unix_s
 
 
-def test_script_when_many_large_ones_ran_before_then_it_has_enough_memory(connect: Connect) -> None:
+def test_many_large_scripts_do_not_exhaust_lua_memory(connect: Connect) -> None:
     client = connect()
     for number in range(12):
         code = f"return #'{number}{'x' * (12 * 2**20)}'"
@@ -1027,7 +1027,7 @@ def test_script_when_many_large_ones_ran_before_then_it_has_enough_memory(connec
     assert client.eval("return #string.rep('x', 2^24)", 0) == 2**24
 
 
-def test_script_when_all_are_forgotten_then_clients_have_to_send_it_again(
+def test_evalsha_gets_noscript_after_script_flush(
     connect: Connect,
 ) -> None:
     client = connect()
@@ -1041,7 +1041,7 @@ def test_script_when_all_are_forgotten_then_clients_have_to_send_it_again(
     assert client.eval("return 1", 0) == client.evalsha(sha, 0) == 1
 
 
-def test_scripts_that_write_evict_keys_in_a_cache(connect: Connect, server: TCPServer) -> None:
+def test_script_writes_trigger_maxmemory_eviction(connect: Connect, server: TCPServer) -> None:
     """What they add is evicted again in their own entries, so that they can't outrun that."""
     client = connect()
     client.config_set("maxmemory", "2mb", "maxmemory-policy", "allkeys-random")
@@ -1054,7 +1054,7 @@ def test_scripts_that_write_evict_keys_in_a_cache(connect: Connect, server: TCPS
     assert len(server.service.store) > 50
 
 
-def test_script_when_the_node_stops_then_may_be_sent_again(
+def test_script_interrupted_by_node_shutdown_gets_a_retryable_error(
     connect: Connect, server: TCPServer
 ) -> None:
     """Nothing of it was done, and it is not the script's fault."""
@@ -1067,7 +1067,7 @@ def test_script_when_the_node_stops_then_may_be_sent_again(
             endless.result()
 
 
-def test_script_that_was_overtaken_runs_again(
+def test_script_reruns_after_a_conflicting_concurrent_write(
     clock: SteppedClock, connect: Connect, server: TCPServer
 ) -> None:
     """The writes of others wait for a moment only. What it has read must still be true.
@@ -1089,7 +1089,7 @@ def test_script_that_was_overtaken_runs_again(
     assert client.get("n") == b"2"
 
 
-def test_script_when_the_node_did_not_lead_the_first_time_then_it_is_done_the_second_time(
+def test_script_refused_for_lack_of_a_leader_succeeds_on_retry(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its code has not reached the process yet."""
@@ -1102,7 +1102,7 @@ def test_script_when_the_node_did_not_lead_the_first_time_then_it_is_done_the_se
     assert client.eval(INCREMENT, 1, "n") == 1
 
 
-def test_script_when_the_node_has_lost_and_won_the_lead_meanwhile_then_it_is_done_once(
+def test_script_takes_effect_once_if_leadership_is_lost_and_regained(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its entry says which state it saw. So if that has done something, all is well."""
@@ -1113,7 +1113,7 @@ def test_script_when_the_node_has_lost_and_won_the_lead_meanwhile_then_it_is_don
     assert client.get("n") == b"1"
 
 
-def test_script_of_another_node_when_it_was_done_before_then_others_see_it_done_once(
+def test_new_primary_does_not_apply_a_forwarded_script_twice(
     connect: Connect, node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new primary finds it in its state before it has applied what the last one did."""
@@ -1146,7 +1146,7 @@ def test_script_of_another_node_when_it_was_done_before_then_others_see_it_done_
 
 
 @pytest.mark.parametrize("serves", [True, False])
-def test_script_when_every_node_serves_then_the_next_primary_may_take_what_it_wrote(
+def test_script_writes_may_be_forwarded_to_a_new_leader_only_if_secondaries_serve(
     connect: Connect,
     node: PromptNode,
     server: TCPServer,
@@ -1165,7 +1165,7 @@ def test_script_when_every_node_serves_then_the_next_primary_may_take_what_it_wr
 
 
 @pytest.mark.usefixtures("connect")
-def test_scripts_that_write_too_much_together_when_the_lead_is_lost_then_each_is_answered_once(
+def test_each_script_of_a_split_batch_is_answered_once_after_leadership_loss(
     node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those that fit into the first entry fail with it. The last one runs again."""
@@ -1195,7 +1195,7 @@ def test_scripts_that_write_too_much_together_when_the_lead_is_lost_then_each_is
     assert ends.empty()
 
 
-def test_scripts_that_write_too_much_together_are_in_several_entries(
+def test_script_batch_with_large_writes_is_split_into_several_log_entries(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One that writes too much alone gets an error."""
@@ -1214,7 +1214,7 @@ def test_scripts_that_write_too_much_together_are_in_several_entries(
     assert max(map(len, node.entries)) < 11_000
 
 
-def test_script_works_on_collections(connect: Connect) -> None:
+def test_script_reads_and_writes_small_and_large_hashes(connect: Connect) -> None:
     """Small ones, and those in blocks. They come back as what they were."""
     client = connect()
     code = "redis.call('HSET', KEYS[1], 'n', redis.call('HLEN', KEYS[1])) return redis.call('HGET', KEYS[1], 'n')"
@@ -1225,7 +1225,7 @@ def test_script_works_on_collections(connect: Connect) -> None:
         assert client.hlen(key) == count + 1
 
 
-def test_script_when_it_reads_a_long_value_then_it_is_a_string(connect: Connect) -> None:
+def test_script_reads_a_long_value_as_one_string(connect: Connect) -> None:
     """The store keeps and sends it in chunks."""
     client, value = connect(), b"x" * 100_000
     client.set("k", value)
@@ -1234,7 +1234,7 @@ def test_script_when_it_reads_a_long_value_then_it_is_a_string(connect: Connect)
     assert client.eval(script, 1, "k") == [value, [value]]
 
 
-def test_restore_when_a_member_would_not_know_the_dump_then_no_request_path_logs_it(
+def test_restore_of_a_new_dump_format_is_refused_until_all_members_support_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     """That member would halt. Once it is upgraded too, all request paths work."""

@@ -30,7 +30,7 @@ def script(text: str) -> tuple[str, str]:
 
 
 @pytest.mark.slow
-def test_script_when_it_was_loaded_then_it_outlasts_the_memory_of_the_node(
+def test_script_load_survives_clearing_the_local_script_cache(
     server: TCPServer, node: PromptNode
 ) -> None:
     """What came with EVAL does not, as in Redis."""
@@ -54,7 +54,7 @@ def test_script_when_it_was_loaded_then_it_outlasts_the_memory_of_the_node(
 
 
 @pytest.mark.slow
-def test_script_when_it_has_an_error_then_it_is_not_loaded(
+def test_script_load_rejects_a_script_with_a_syntax_error(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -66,7 +66,7 @@ def test_script_when_it_has_an_error_then_it_is_not_loaded(
 
 
 @pytest.mark.slow
-def test_scripts_when_there_are_too_many_then_those_go_that_were_loaded_first(
+def test_script_load_evicts_the_oldest_scripts_at_the_limit(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -82,7 +82,7 @@ def test_scripts_when_there_are_too_many_then_those_go_that_were_loaded_first(
         assert client.script_exists(*names) == [False] * 4
 
 
-def test_scripts_when_the_state_is_loaded_then_their_order_is_known(tmp_path: Path) -> None:
+def test_script_load_order_survives_a_restart(tmp_path: Path) -> None:
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     for name in (b"c", b"a", b"b"):
@@ -100,7 +100,7 @@ def test_scripts_when_the_state_is_loaded_then_their_order_is_known(tmp_path: Pa
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_script_when_one_node_has_loaded_it_then_all_run_it_on_every_request_path(
+def test_script_loaded_at_one_node_runs_at_all_nodes(
     trio: Cluster,
 ) -> None:
     for loader in trio.node_ids:
@@ -120,7 +120,7 @@ def test_script_when_one_node_has_loaded_it_then_all_run_it_on_every_request_pat
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_script_when_a_transaction_loads_it_then_the_same_one_can_run_it(trio: Cluster) -> None:
+def test_transaction_can_evalsha_a_script_that_it_has_just_loaded(trio: Cluster) -> None:
     for node_id in trio.node_ids:
         code, sha = script(f"loaded and run at {node_id}")
         args = ("MULTI",), ("SCRIPT", "LOAD", code), ("EVALSHA", sha, "0"), ("EXEC",)
@@ -133,7 +133,7 @@ def test_script_when_a_transaction_loads_it_then_the_same_one_can_run_it(trio: C
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_script_when_a_node_has_run_it_then_all_know_it_until_it_is_flushed(trio: Cluster) -> None:
+def test_script_is_known_at_all_nodes_until_script_flush(trio: Cluster) -> None:
     """As Redis keeps what comes with EVAL, and what is loaded."""
     loaded_code, loaded = script("loaded")
     for node_id in trio.node_ids:
@@ -156,7 +156,7 @@ def test_script_when_a_node_has_run_it_then_all_know_it_until_it_is_flushed(trio
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_script_when_all_nodes_are_restarted_one_by_one_then_they_still_know_it(
+def test_loaded_script_survives_a_rolling_restart(
     trio: Cluster,
 ) -> None:
     """An application that runs meanwhile does not load it again."""
@@ -178,7 +178,7 @@ def test_script_when_all_nodes_are_restarted_one_by_one_then_they_still_know_it(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_script_when_a_member_has_an_older_version_then_it_is_as_before(tmp_path: Path) -> None:
+def test_script_commands_work_in_a_cluster_with_a_member_of_version_0_5_0(tmp_path: Path) -> None:
     """Each node knows its own, and the log names none: members of version 0.5.0 know nothing of them.
 
     Nor are they sent cluster queries.

@@ -29,7 +29,7 @@ def node(cluster: LocalCluster, request: pytest.FixtureRequest) -> Node:
 
 
 @pytest.mark.parametrize("script", [READS, WRITES], ids=["reads", "writes"])
-def test_pubsub_covers_all_nodes(node: Node, script: str) -> None:
+def test_pubsub_in_a_script_covers_all_nodes(node: Node, script: str) -> None:
     for args, expected in {
         "PUBSUB NUMSUB room hall": [b"room", 3, b"hall", 0],
         "pubsub numsub": [],
@@ -52,7 +52,7 @@ def test_info_describes_the_node_that_runs_the_script(cluster: LocalCluster, nod
     assert b"# Raft" in node.call("EVAL_RO", READS, "0", "INFO")
 
 
-def test_function_in_a_transaction_can_call_them(node: Node) -> None:
+def test_function_in_a_transaction_can_call_pubsub_and_info(node: Node) -> None:
     body = "return redis.call('PUBSUB', 'NUMPAT') + #redis.call('INFO', 'nothing')"
     library = f"#!lua name=calls\nredis.register_function('f', function() {body} end)"
     node.call("FUNCTION", "LOAD", "REPLACE", library)
@@ -63,14 +63,14 @@ def test_function_in_a_transaction_can_call_them(node: Node) -> None:
 
 
 @pytest.mark.parametrize("line", ["PUBSUB", "PUBSUB NO", "PUBSUB NUMPAT 1", "PUBSUB CHANNELS a b"])
-def test_wrong_call_is_an_error_that_the_script_can_catch(node: Node, line: str) -> None:
+def test_script_can_catch_the_error_of_an_invalid_pubsub_call(node: Node, line: str) -> None:
     script = "return redis.pcall(unpack(ARGV)).err"
 
     assert node.call("EVAL", script, "0", *line.split()).startswith(b"ERR ")
 
 
 @pytest.mark.parametrize("line", ["PUBSUB NUMPAT", "INFO"])
-def test_call_needs_the_permission(node: Node, line: str) -> None:
+def test_pubsub_and_info_in_a_script_need_acl_permission(node: Node, line: str) -> None:
     client = node.connect()
     client.call("ACL", "SETUSER", "ann", "on", ">password", "+eval")
     client.call("AUTH", "ann", "password")

@@ -159,7 +159,7 @@ def tried() -> SpeculativeRuns:
     return SpeculativeRuns()
 
 
-def test_script_that_reads_then_is_answered_here(tried: SpeculativeRuns) -> None:
+def test_secondary_answers_a_read_only_script_locally(tried: SpeculativeRuns) -> None:
     tried.results = [reads]
 
     tried.ask([call(READ)])
@@ -168,7 +168,7 @@ def test_script_that_reads_then_is_answered_here(tried: SpeculativeRuns) -> None
 
 
 @pytest.mark.parametrize("result", [writes, publishes, takes_long])
-def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
+def test_secondary_forwards_a_writing_or_slow_script_directly_for_a_while(
     tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
@@ -185,7 +185,7 @@ def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
 
 
 @pytest.mark.parametrize("result", [meets_an_expired_key, lacks_the_script])
-def test_script_that_happens_to_need_the_primary_then_is_tried_here_the_next_time(
+def test_script_forwarded_for_an_expired_key_or_noscript_runs_locally_next_time(
     tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
@@ -196,7 +196,7 @@ def test_script_that_happens_to_need_the_primary_then_is_tried_here_the_next_tim
     assert (tried.runs_count, len(tried.forwarded), tried.answered) == (2, 1, [DONE])
 
 
-def test_script_when_the_state_changes_under_it_then_has_some_more_tries(
+def test_secondary_retries_a_conflicting_script_a_few_times_before_forwarding(
     tried: SpeculativeRuns,
 ) -> None:
     tried.results = [is_torn, reads, *[is_torn] * TRIES_MAX, reads]
@@ -211,7 +211,7 @@ def test_script_when_the_state_changes_under_it_then_has_some_more_tries(
     assert tried.answered == [DONE, DONE]
 
 
-def test_script_that_reads_beside_one_that_writes_then_is_tried_alone(
+def test_read_only_script_once_pipelined_with_a_writing_one_still_runs_locally(
     tried: SpeculativeRuns,
 ) -> None:
     """In one pipeline nobody can tell which of them has written."""
@@ -225,7 +225,7 @@ def test_script_that_reads_beside_one_that_writes_then_is_tried_alone(
     assert tried.answered == [DONE]
 
 
-def test_requests_when_one_of_them_writes_then_the_others_run_again_and_count_once(
+def test_secondary_forwards_only_the_writing_script_of_a_batch(
     tried: SpeculativeRuns,
 ) -> None:
     def second_writes(attempt: SpeculativeRun) -> None:
@@ -249,7 +249,7 @@ def test_requests_when_one_of_them_writes_then_the_others_run_again_and_count_on
         [[b"SCRIPT", b"LOAD", READ]],
     ],
 )
-def test_request_that_needs_the_primary_whatever_its_scripts_do_then_is_not_tried(
+def test_secondary_forwards_a_request_that_needs_the_primary_without_running_it(
     tried: SpeculativeRuns, run: Sequence[Argv]
 ) -> None:
     tried.ask(run)
@@ -257,13 +257,15 @@ def test_request_that_needs_the_primary_whatever_its_scripts_do_then_is_not_trie
     assert (tried.runs_count, len(tried.forwarded)) == (0, 1)
 
 
-def test_request_with_watched_keys_then_is_not_tried(tried: SpeculativeRuns) -> None:
+def test_secondary_forwards_a_script_with_watched_keys_without_running_it(
+    tried: SpeculativeRuns,
+) -> None:
     tried.ask([call(READ)], watched=True)
 
     assert (tried.runs_count, len(tried.forwarded)) == (0, 1)
 
 
-def test_script_that_comes_along_when_the_primary_has_it_then_is_tried(
+def test_secondary_runs_eval_locally_once_the_primary_knows_the_script(
     tried: SpeculativeRuns,
 ) -> None:
     tried.reported.add(sha_of(READ))
@@ -274,7 +276,7 @@ def test_script_that_comes_along_when_the_primary_has_it_then_is_tried(
     assert tried.answered == [DONE]
 
 
-def test_script_when_there_is_no_primary_then_its_client_learns_that(
+def test_script_at_a_secondary_fails_if_there_is_no_primary(
     tried: SpeculativeRuns,
 ) -> None:
     """It has waited for one, so it does not wait as long once more."""
@@ -285,7 +287,7 @@ def test_script_when_there_is_no_primary_then_its_client_learns_that(
     assert (tried.answered, tried.forwarded) == ([tried.error], [])
 
 
-def test_script_when_this_node_can_run_none_then_the_primary_does_them(
+def test_secondary_without_a_working_script_worker_forwards_all_scripts(
     tried: SpeculativeRuns,
 ) -> None:
     """For example because the package lupa is missing here."""
@@ -333,7 +335,7 @@ def script_request_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]
 
 
 @pytest.mark.slow
-def test_script_that_deletes_many_keys_is_forwarded_at_its_first_report(
+def test_secondary_forwards_a_mass_deletion_script_at_its_first_progress_report(
     server: TCPServer,
     node: PromptNode,
     forwarded: SimpleQueue[ScriptRequest],
@@ -362,7 +364,7 @@ def test_script_that_deletes_many_keys_is_forwarded_at_its_first_report(
         b"while true do end",
     ],
 )
-def test_script_that_does_more_than_to_read_then_nothing_of_it_is_kept(
+def test_secondary_discards_the_local_run_of_a_script_that_needs_the_primary(
     server: TCPServer, node: PromptNode, forwarded: SimpleQueue[ScriptRequest], code: bytes
 ) -> None:
     write(node.store, b"SET", b"expired", b"v", b"PX", b"1", stamp_ms=0)
@@ -403,7 +405,7 @@ def test_scripts_that_wait_at_a_secondary_share_a_batch(
 
 
 @pytest.mark.slow
-def test_scripts_at_a_secondary_that_answer_much_together_then_run_in_several_batches(
+def test_secondary_splits_scripts_with_large_replies_into_several_batches(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
     code = b"return string.rep('x', %d)" % (SCRIPT_BATCH_BYTES_MAX // 4)
@@ -419,7 +421,7 @@ def test_scripts_at_a_secondary_that_answer_much_together_then_run_in_several_ba
 
 
 @pytest.mark.slow
-def test_script_that_asks_for_the_time_at_a_secondary_then_nobody_gets_the_same(
+def test_scripts_at_a_secondary_get_distinct_time_replies(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
     """The timestamps come from the node, which also answers TIME."""
@@ -442,7 +444,7 @@ def test_script_that_asks_for_the_time_at_a_secondary_then_nobody_gets_the_same(
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_script_at_a_secondary_beside_transactions_then_sees_each_whole_and_at_once(
+def test_script_at_a_secondary_sees_each_acknowledged_mset_atomically(
     trio: Cluster,
 ) -> None:
     """Also if it does not say beforehand which keys it reads."""
@@ -462,7 +464,7 @@ def test_script_at_a_secondary_beside_transactions_then_sees_each_whole_and_at_o
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_endless_script_at_a_secondary_then_any_node_can_kill_it(trio: Cluster) -> None:
+def test_script_kill_at_another_node_ends_a_script_at_a_secondary(trio: Cluster) -> None:
     secondary, other = trio.secondaries()
     with ExitStack() as stack:
         client, killer = (stack.enter_context(trio.resp(each)) for each in (secondary, other))
@@ -476,7 +478,7 @@ def test_endless_script_at_a_secondary_then_any_node_can_kill_it(trio: Cluster) 
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_scripts_at_all_nodes_when_the_primary_changes_then_each_gets_its_own_time(
+def test_time_in_scripts_is_unique_across_nodes_and_a_failover(
     trio: Cluster,
 ) -> None:
     code = "local time = redis.call('TIME') return time[1] .. ' ' .. time[2]"

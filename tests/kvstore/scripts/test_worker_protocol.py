@@ -6,7 +6,7 @@ from kvstore.scripts.worker_protocol import ScriptBatchHeader
 
 
 @pytest.mark.parametrize("flag", [False, True])
-def test_decoded_header_has_each_field_in_its_place(flag):
+def test_script_batch_header_round_trips(flag):
     header = ScriptBatchHeader(1, -2, 3, "OOM full", flag, b"ALL", 4, 5, 6, -1, not flag, 7)
 
     assert ScriptBatchHeader.decode(header.encode()) == header

@@ -159,7 +159,7 @@ class StoreAndWorker:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_copy_while_others_write_and_entries_get_lost_stays_true(
+def test_worker_cache_matches_the_store_despite_other_writes_and_lost_entries(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy has the store's rows, and gives scripts the replies that the store would."""
@@ -181,7 +181,7 @@ def test_copy_while_others_write_and_entries_get_lost_stays_true(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_copy_that_keeps_what_scripts_have_changed_stays_true(seed: int) -> None:
+def test_worker_cache_matches_the_store_after_its_own_script_writes(seed: int) -> None:
     """Later scripts of a batch rely on it: down to the last version, expiry and block."""
     rng, turns = random.Random(seed), StoreAndWorker()
     turns.begin()
@@ -201,7 +201,7 @@ def test_copy_that_keeps_what_scripts_have_changed_stays_true(seed: int) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(8), 8))
-def test_sizes_that_scripts_ask_for_after_each_write_are_those_of_the_store(
+def test_memory_usage_and_dbsize_in_scripts_match_the_store_after_each_write(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy knows the size of a value, and the number of keys, without having all of them."""
@@ -223,7 +223,7 @@ def test_sizes_that_scripts_ask_for_after_each_write_are_those_of_the_store(
             assert replies == [*map(encode_reply, wanted)]
 
 
-def test_size_when_a_script_removes_blocks_that_it_has_not_read_is_that_of_the_store() -> None:
+def test_memory_usage_in_a_script_is_correct_after_ltrim_of_unfetched_elements() -> None:
     turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"list", *(b"%099d" % number for number in range(500)))
     turns.begin()
@@ -272,7 +272,7 @@ SHORT_COMMANDS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", SHORT_COMMANDS)
-def test_command_that_is_short_on_large_data_is_short_in_a_script_too(
+def test_cheap_command_on_large_data_is_cheap_in_a_script_too(
     large: StoreAndWorker, command: str
 ) -> None:
     """Function calls on both sides are counted. A walk through the blocks or keys makes thousands."""
@@ -286,7 +286,7 @@ def test_command_that_is_short_on_large_data_is_short_in_a_script_too(
 
 
 @pytest.mark.slow
-def test_script_that_scans_sees_its_own_writes_and_asks_for_all_names_at_last() -> None:
+def test_full_scan_in_a_script_sees_its_own_writes() -> None:
     turns, cursor = large_store_and_worker(), b"0"
     stored = read_one(turns.store, [b"KEYS", b"*"], NOW)
     assert isinstance(stored, list)
@@ -308,7 +308,7 @@ def test_script_that_scans_sees_its_own_writes_and_asks_for_all_names_at_last() 
 
 
 @pytest.mark.parametrize(("applied", "stored_count"), [(b"ours", 0), (b"another", 1)])
-def test_resent_row_is_stored_only_if_it_differs_from_what_the_script_left(
+def test_worker_cache_skips_a_resent_row_that_is_unchanged(
     applied: bytes, stored_count: int
 ) -> None:
     turns = StoreAndWorker()
@@ -325,7 +325,7 @@ def test_resent_row_is_stored_only_if_it_differs_from_what_the_script_left(
     assert (turns.call(b"GET", b"key"), turns.questions_count) == (applied, 0)
 
 
-def test_collection_that_is_created_after_all_names_were_fetched_stays() -> None:
+def test_list_created_after_dbsize_in_a_script_exists() -> None:
     turns = StoreAndWorker()
     turns.begin()
 
@@ -335,7 +335,7 @@ def test_collection_that_is_created_after_all_names_were_fetched_stays() -> None
     assert turns.call(b"EXISTS", b"list") == 1
 
 
-def test_id_of_a_string_that_was_not_written_serves_another_value() -> None:
+def test_worker_cache_handles_reuse_of_a_value_id_from_an_uncommitted_write() -> None:
     turns = StoreAndWorker()
     turns.begin()
     # The entry does not get into the log.
@@ -355,7 +355,9 @@ def test_id_of_a_string_that_was_not_written_serves_another_value() -> None:
         ["LTRIM list 300 -1", "LINDEX list 0"],
     ],
 )
-def test_scripts_that_go_through_much_ask_seldom(commands: Sequence[str]) -> None:
+def test_script_that_walks_many_keys_or_elements_needs_few_round_trips(
+    commands: Sequence[str],
+) -> None:
     """Numbered keys, and the blocks of a collection. Each round trip costs a script time."""
     turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"list", *(b"element %d" % number for number in range(5000)))
@@ -371,7 +373,7 @@ def test_scripts_that_go_through_much_ask_seldom(commands: Sequence[str]) -> Non
     "pop",
     ["LPOP {}", "RPOP {}", "RPOPLPUSH {} x", "LMOVE {} x LEFT RIGHT", "ZPOPMIN {}", "ZPOPMAX {}"],
 )
-def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
+def test_worker_prefetches_the_keys_of_jobs_popped_one_by_one(pop: str) -> None:
     turns, ids = StoreAndWorker(), [b"%x-" % (at * 7919**3) for at in range(1, 1000)]
     if pop.startswith("Z"):
         write(turns.store, b"ZADD", b"queue", *(arg for each in ids for arg in (b"1", each)))
@@ -401,7 +403,7 @@ def cache_of(count: int, value: bytes) -> tuple[StoreAndWorker, list[bytes]]:
 
 @pytest.mark.parametrize("names_from", ["KEYS c*", "SCAN 0 MATCH c* COUNT 999", "SMEMBERS tag"])
 @pytest.mark.parametrize("keys_per_call", [1, 100])
-def test_deletion_fetches_no_values(names_from: str, keys_per_call: int) -> None:
+def test_del_in_a_script_fetches_no_values(names_from: str, keys_per_call: int) -> None:
     turns, names = cache_of(300, 5000 * b"x")
     write(turns.store, b"SADD", b"tag", *names)
     turns.begin()
@@ -415,7 +417,7 @@ def test_deletion_fetches_no_values(names_from: str, keys_per_call: int) -> None
     assert turns.questions_count < 30
 
 
-def test_values_of_listed_keys_come_together_in_any_order() -> None:
+def test_worker_fetches_the_values_of_listed_keys_in_one_round_trip() -> None:
     turns, names = cache_of(300, b"value")
     random.Random(1).shuffle(names)
     turns.call(b"KEYS", b"*")
@@ -436,7 +438,7 @@ def test_key_that_scripts_delete_again_and_again_stays_cached() -> None:
     assert turns.questions_count == 1
 
 
-def test_only_deletions_of_older_keys_are_progress() -> None:
+def test_only_deletions_of_preexisting_keys_count_as_script_progress() -> None:
     turns, names = cache_of(2 * DELETIONS_PER_REPORT, b"x")
     for name in names:
         turns.run([[b"SET", b"own", b"x"], [b"DEL", b"own", b"missing" + name[-1:]]])
@@ -448,7 +450,7 @@ def test_only_deletions_of_older_keys_are_progress() -> None:
 
 
 @pytest.mark.parametrize("listing", ["KEYS c*", "SCAN 0"])
-def test_first_deletion_after_a_listing_reports_at_once(listing: str) -> None:
+def test_first_del_after_keys_or_scan_reports_script_progress_at_once(listing: str) -> None:
     turns, names = cache_of(300, b"x")
     turns.call(b"DEL", names[0])
     turns.call(*listing.encode().split())
@@ -461,7 +463,7 @@ def test_first_deletion_after_a_listing_reports_at_once(listing: str) -> None:
 
 
 @pytest.mark.parametrize("has_names", [False, True], ids=["pages of the server", "cached names"])
-def test_one_pass_of_scan_after_a_deletion_is_progress(has_names: bool) -> None:
+def test_only_the_first_scan_pass_after_a_del_counts_as_script_progress(has_names: bool) -> None:
     turns, names = cache_of(8 * DELETIONS_PER_REPORT, b"x")
 
     def count_reports_of_pass() -> int:
@@ -494,7 +496,7 @@ FLUSHES = [
 @pytest.mark.slow
 @pytest.mark.parametrize("query_cost", [-9, 100], ids=["many keys", "few keys"])
 @pytest.mark.parametrize("seed", range(4))
-def test_commands_without_values_answer_as_the_store_does(
+def test_generic_key_commands_in_scripts_reply_as_the_store_does(
     seed: int, query_cost: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Keys and fields expire between the batches, and some entries get lost."""
@@ -522,7 +524,7 @@ def test_commands_without_values_answer_as_the_store_does(
                 assert sorted(reply.split()) == sorted(encode_reply(want).split()), argv
 
 
-def test_long_rows_do_not_come_ahead() -> None:
+def test_worker_limits_the_prefetching_of_large_values() -> None:
     """They would take long, and maybe nobody needs them."""
     turns = StoreAndWorker()
     for number in range(200):
@@ -543,7 +545,7 @@ def test_long_rows_do_not_come_ahead() -> None:
         *("redis.call('KEYS', 'job-*')", "redis.call('SCAN', 0, 'COUNT', 9999)[2]"),
     ],
 )
-def test_script_that_deletes_the_keys_of_many_names_asks_seldom(
+def test_script_that_deletes_many_listed_keys_needs_few_round_trips(
     names: str, server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -564,7 +566,7 @@ def test_script_that_deletes_the_keys_of_many_names_asks_seldom(
 
 
 @pytest.mark.slow
-def test_node_with_scripts_has_the_state_of_a_plain_store(
+def test_commands_run_through_eval_give_the_same_state_hash_as_direct_commands(
     server: TCPServer, node: PromptNode
 ) -> None:
     """To the last bit, while other clients write between them, and some get no entry."""
@@ -590,7 +592,7 @@ def test_node_with_scripts_has_the_state_of_a_plain_store(
 
 
 @pytest.mark.parametrize("kind", ["list", "zset"])
-def test_copy_when_others_take_jobs_then_their_blocks_are_found_without_a_search(kind: str) -> None:
+def test_worker_cache_syncs_lrem_and_zrem_without_a_linear_search(kind: str) -> None:
     rng, turns = random.Random(1), StoreAndWorker()
     jobs = [b"%0100d" % number for number in range(300)]
     add, remove = [b"RPUSH", b"q"], [b"LREM", b"q", b"1"]
@@ -606,7 +608,7 @@ def test_copy_when_others_take_jobs_then_their_blocks_are_found_without_a_search
             turns.begin(b"q")
 
 
-def test_copy_when_the_store_has_made_the_same_changes_then_its_keys_stay_open() -> None:
+def test_worker_cache_keeps_a_decoded_list_after_its_own_write_is_applied() -> None:
     turns, push = StoreAndWorker(), [b"RPUSH", b"q", b"job"]
     write(turns.store, *push, *[b"x" * 100] * 55)
     turns.begin(b"q")
@@ -620,7 +622,7 @@ def test_copy_when_the_store_has_made_the_same_changes_then_its_keys_stay_open()
     assert turns._copy._blocks.open_keys[b"q"] is opened
 
 
-def test_copy_when_the_pop_of_a_last_job_is_lost_then_the_job_is_there_again() -> None:
+def test_worker_cache_undoes_an_uncommitted_pop_of_the_last_element() -> None:
     turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"q", b"job")
     turns.begin(b"q")
@@ -631,7 +633,7 @@ def test_copy_when_the_pop_of_a_last_job_is_lost_then_the_job_is_there_again() -
     assert turns.call(b"LPOP", b"q") == b"job"
 
 
-def test_copy_when_jobs_pass_through_a_queue_then_they_do_not_fill_it(
+def test_rotating_a_queue_does_not_fill_the_worker_cache(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)
@@ -645,7 +647,7 @@ def test_copy_when_jobs_pass_through_a_queue_then_they_do_not_fill_it(
         assert turns.is_good()
 
 
-def test_copy_when_a_queue_is_emptied_again_and_again_then_its_old_ids_are_forgotten(
+def test_worker_cache_forgets_the_ids_of_deleted_lists(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)

@@ -10,7 +10,9 @@ from kvstore.scripts.write_gate import WriteGate
 
 
 @pytest.mark.parametrize("held_count", [0, 1, 3])
-def test_gate_when_it_opens_then_wakes_the_loop_once_if_that_waits(held_count: int) -> None:
+def test_opening_the_write_gate_wakes_the_event_loop_only_if_writes_were_held(
+    held_count: int,
+) -> None:
     wake_loop = Mock()
     gate = WriteGate(wake_loop)
     assert not gate.holds_back_loop()

@@ -58,7 +58,7 @@ def status_of(me: int = 1, leads: int = 1, second: MemberStatus | None = None) -
 
 
 @pytest.mark.parametrize("me", [1, 2, 3])
-def test_advertised_status_when_another_node_leads_then_the_advertised_master_seems_to(
+def test_all_nodes_report_the_advertised_master_instead_of_the_raft_leader(
     me: int,
 ) -> None:
     """All nodes say the same, also the two that it is about."""
@@ -68,7 +68,7 @@ def test_advertised_status_when_another_node_leads_then_the_advertised_master_se
     assert (advertised.role is Role.LEADER) == (me == 2)
 
 
-def test_advertised_status_when_nobody_serves_then_there_is_no_master() -> None:
+def test_no_master_is_advertised_without_a_serving_leader() -> None:
     """What it could name would answer nobody."""
     unsure = replace(status_of(me=1, leads=1), is_serving=False)
     leaderless = replace(status_of(me=3), leader=None)
@@ -77,21 +77,19 @@ def test_advertised_status_when_nobody_serves_then_there_is_no_master() -> None:
 
 
 @pytest.mark.parametrize("advertised", ["m1", "m2"])
-def test_secondary_when_it_is_stalled_or_cut_off_then_names_no_master(advertised: str) -> None:
+def test_stalled_or_partitioned_secondary_reports_no_master(advertised: str) -> None:
     """Not itself either: the others may have chosen another one."""
     reported = with_advertised_leader(replace(status_of(me=2), is_serving=False), advertised)
     assert (known_primary(reported), reported.role) == (None, Role.FOLLOWER)
 
 
-def test_advertised_status_when_no_member_is_advertised_then_the_leader_is_the_master() -> None:
+def test_raft_leader_is_the_master_if_no_member_is_advertised() -> None:
     """So it is in a new cluster, and after a restore."""
     status = status_of()
     assert with_advertised_leader(status, "") == with_advertised_leader(status, "gone") == status
 
 
-def test_advertised_status_when_a_learner_serves_local_clients_then_others_are_not_sent_there() -> (
-    None
-):
+def test_permanent_learner_is_advertised_only_to_its_own_clients() -> None:
     """Its machine may be hidden by a firewall. Its own clients do see it."""
     learner = as_learner(member(2))
 
@@ -151,7 +149,7 @@ def scene(tmp_path: Path, clock: SteppedClock) -> Iterator[Scene]:
 # ---- What its clients see ------------------------------------------------------------------------
 
 
-def test_clients_when_they_ask_a_node_by_any_command_then_all_agree_on_the_master(
+def test_info_role_hello_sentinel_and_cluster_slots_agree_on_the_master(
     scene: Scene,
 ) -> None:
     """ioredis compares INFO with SENTINEL; StackExchange.Redis writes to no read-only replica."""
@@ -179,7 +177,7 @@ def test_clients_when_they_ask_a_node_by_any_command_then_all_agree_on_the_maste
             }
 
 
-def test_clients_when_secondaries_refuse_then_the_master_is_the_primary(tmp_path: Path) -> None:
+def test_sentinel_reports_only_the_primary_if_secondaries_refuse_clients(tmp_path: Path) -> None:
     """There are no replicas then: Sentinel's clients would read from them without READONLY."""
     node = LeadingNode()
     with serving(node, tmp_path, "--secondaries=refuse") as server, client_of(server) as client:
@@ -193,7 +191,7 @@ def test_clients_when_secondaries_refuse_then_the_master_is_the_primary(tmp_path
 
 
 @pytest.mark.slow
-def test_subscribers_when_another_master_is_advertised_then_are_notified_with_its_replicas(
+def test_new_advertised_master_is_published_as_switch_master_and_slave_events(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
     """node-redis heeds +slave alone."""
@@ -217,7 +215,7 @@ def test_subscribers_when_another_master_is_advertised_then_are_notified_with_it
                 expect("+slave", f"slave {address} @ mymaster 10.0.0.1 {new}")
 
 
-def test_query_when_the_master_has_just_died_then_waits_for_the_next_one(scene: Scene) -> None:
+def test_sentinel_master_query_waits_for_the_successor_of_a_dead_master(scene: Scene) -> None:
     """The dead one would answer nobody."""
     scene.node.dead = "m2"
     client = RawClient(scene.server)
@@ -230,11 +228,11 @@ def test_query_when_the_master_has_just_died_then_waits_for_the_next_one(scene: 
 # ---- When the leader advertises itself -----------------------------------------------------------
 
 
-def test_advertised_master_when_leadership_has_moved_then_stays(scene: Scene) -> None:
+def test_advertised_master_stays_after_a_leader_change(scene: Scene) -> None:
     assert scene.announcer.due_master() is None
 
 
-def test_advertised_master_when_there_is_none_then_becomes_the_leader(tmp_path: Path) -> None:
+def test_leader_advertises_itself_if_no_master_is_advertised(tmp_path: Path) -> None:
     """But not as long as a member does not know that level."""
     node = LeadingNode()
     with serving(node, tmp_path) as server:
@@ -249,7 +247,7 @@ def test_advertised_master_when_there_is_none_then_becomes_the_leader(tmp_path: 
 
 
 @pytest.mark.parametrize("second", [member(2, voter=False), member(4)], ids=["learner", "gone"])
-def test_advertised_master_when_it_votes_no_more_then_is_replaced(
+def test_advertised_master_that_is_no_longer_a_voter_is_replaced(
     scene: Scene, second: MemberStatus
 ) -> None:
     scene.node.seen = status_of(second=second)
@@ -257,7 +255,7 @@ def test_advertised_master_when_it_votes_no_more_then_is_replaced(
 
 
 @pytest.mark.parametrize("sickness", ["is_slow", "has_bad_disk"])
-def test_advertised_master_when_sick_then_is_replaced_by_a_healthy_leader(
+def test_unhealthy_advertised_master_is_replaced_only_by_a_healthy_leader(
     scene: Scene, sickness: str
 ) -> None:
     """Sentinel clients would otherwise stay with a node that is slow, or refuses them."""
@@ -268,7 +266,7 @@ def test_advertised_master_when_sick_then_is_replaced_by_a_healthy_leader(
 
 
 @pytest.mark.parametrize(("dead", "timeout_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
-def test_advertised_master_when_unreachable_then_is_replaced_soon(
+def test_unreachable_advertised_master_is_replaced_after_a_timeout(
     scene: Scene, clock: SteppedClock, dead: str, timeout_s: float
 ) -> None:
     """Not at once: a connection may break, and be there again."""
@@ -285,13 +283,13 @@ def test_advertised_master_when_unreachable_then_is_replaced_soon(
     assert scene.announcer.due_master() == "m1"
 
 
-def test_advertised_master_when_it_copies_the_state_then_is_replaced(scene: Scene) -> None:
+def test_advertised_master_that_is_receiving_a_snapshot_is_replaced(scene: Scene) -> None:
     """It refuses its clients meanwhile."""
     scene.node.seen = status_of(second=replace(member(2), snapshot=0.5))
     assert scene.announcer.due_master() == "m1"
 
 
-def test_announcement_when_another_one_came_first_then_it_does_nothing(scene: Scene) -> None:
+def test_stale_proposal_to_change_the_advertised_master_has_no_effect(scene: Scene) -> None:
     """Two leaders may propose at the same time."""
     late = advertise_master_request(scene.node.store, "m3")
     scene.advertise("m1")
@@ -305,7 +303,7 @@ def test_announcement_when_another_one_came_first_then_it_does_nothing(scene: Sc
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
-def test_master_when_it_stops_then_another_one_is_advertised_and_not_before(leads: bool) -> None:
+def test_advertised_master_changes_only_when_its_node_stops(leads: bool) -> None:
     """Silence causes no election here, so the others can only learn it from its exit."""
     with Cluster(*NO_ELECTIONS) as cluster:
 
@@ -341,7 +339,7 @@ def test_master_when_it_stops_then_another_one_is_advertised_and_not_before(lead
 
 
 @pytest.mark.parametrize(("link", "is_announced"), [("up", True), ("refused", False)])
-def test_metrics_when_a_learner_is_away_then_do_not_say_that_it_lags(
+def test_metrics_report_no_lag_for_a_disconnected_learner(
     scene: Scene, link: str, is_announced: bool
 ) -> None:
     """Its machine may be switched off for days. Nobody has to be woken for that."""

@@ -13,7 +13,7 @@ from kvstore.server_commands.admin_commands import open_backup, stream_backup
 from raft.core.errors import NoLeaderError
 
 
-def test_backup_when_a_secondary_is_asked_then_it_first_gets_all_that_was_answered() -> None:
+def test_backup_at_a_secondary_waits_for_all_acknowledged_writes() -> None:
     """It may be behind the primary, which has answered the writes."""
     node, machine = Mock(), Mock()
     node.attach_mock(machine, "machine")
@@ -24,7 +24,7 @@ def test_backup_when_a_secondary_is_asked_then_it_first_gets_all_that_was_answer
     assert node.mock_calls == [read, call.save_state(), call.machine.open_snapshot()]
 
 
-def test_backup_when_no_majority_is_left_then_only_a_rescue_gets_what_the_node_has() -> None:
+def test_backup_without_a_quorum_is_refused_unless_from_node_is_given() -> None:
     """A file without the last writes looks like any other."""
     node = Mock(read_barrier=Mock(side_effect=NoLeaderError()))
     machine = Mock()

@@ -61,7 +61,7 @@ def is_cut_off(client: RespConnection) -> bool:
     return not [*client.replies()]
 
 
-def test_list_then_it_has_the_clients_of_all_nodes(trio: Cluster, clients: Clients) -> None:
+def test_client_list_shows_the_clients_of_all_nodes(trio: Cluster, clients: Clients) -> None:
     listed = rows(clients.near)
 
     assert {row["name"]: row["laddr"] for row in listed} == {
@@ -73,7 +73,7 @@ def test_list_then_it_has_the_clients_of_all_nodes(trio: Cluster, clients: Clien
     assert [row["name"] for row in rows(clients.near, "TYPE", "pubsub")] == ["node3"]
 
 
-def test_node_that_hangs_then_lists_come_without_it_and_nobody_claims_to_know(
+def test_client_commands_never_guess_about_the_clients_of_a_hung_node(
     trio: Cluster, clients: Clients
 ) -> None:
     number = id_of(clients.other)
@@ -98,7 +98,7 @@ def test_node_that_hangs_then_lists_come_without_it_and_nobody_claims_to_know(
     assert clients.near.ask("CLIENT", "UNBLOCK", number) == 0
 
 
-def test_kill_then_it_finds_the_client_at_any_node(trio: Cluster, clients: Clients) -> None:
+def test_client_kill_finds_a_client_at_any_node(trio: Cluster, clients: Clients) -> None:
     assert clients.near.ask("CLIENT", "KILL", "ID", id_of(clients.far)) == 1
     assert is_cut_off(clients.far)
     assert clients.near.ask("CLIENT", "KILL", address_of(clients.other)) == "OK"
@@ -107,7 +107,7 @@ def test_kill_then_it_finds_the_client_at_any_node(trio: Cluster, clients: Clien
     assert str(clients.near.ask("CLIENT", "KILL", address_of(clients.other))) == "No such client"
 
 
-def test_kill_by_filters_then_it_counts_all_and_the_caller_gets_its_reply(
+def test_client_kill_with_filters_counts_matches_on_all_nodes(
     trio: Cluster, clients: Clients
 ) -> None:
     with trio.resp("node2") as second:
@@ -124,7 +124,7 @@ def test_kill_by_filters_then_it_counts_all_and_the_caller_gets_its_reply(
     assert is_cut_off(clients.other)
 
 
-def test_unblock_then_the_client_may_wait_at_any_node(clients: Clients) -> None:
+def test_client_unblock_wakes_a_client_at_another_node(clients: Clients) -> None:
     number = id_of(clients.far)
     for args, reply in ((("BLPOP", "nothing", "0"), None), (("WAIT", "9", "0"), 2)):
         assert clients.near.ask("CLIENT", "UNBLOCK", number) == 0
@@ -133,7 +133,7 @@ def test_unblock_then_the_client_may_wait_at_any_node(clients: Clients) -> None:
         assert next(clients.far.replies()) == reply
 
 
-def test_transaction_then_it_reaches_all_nodes_too(clients: Clients) -> None:
+def test_client_kill_in_a_transaction_reaches_other_nodes(clients: Clients) -> None:
     for args in (("MULTI",), ("CLIENT", "KILL", "ID", id_of(clients.far)), ("GET", "a")):
         clients.near.ask(*args)
 
@@ -153,7 +153,9 @@ def redirect(reader: RespConnection, listener: RespConnection) -> str:
     return number
 
 
-def test_redirect_then_the_other_connection_may_be_at_any_node(clients: Clients) -> None:
+def test_client_tracking_redirects_invalidations_to_a_client_at_another_node(
+    clients: Clients,
+) -> None:
     redirect(clients.near, clients.far)
     assert clients.near.ask("MGET", "a", "b") == [None, None]
 
@@ -164,7 +166,7 @@ def test_redirect_then_the_other_connection_may_be_at_any_node(clients: Clients)
     assert next(clients.far.replies()) == [b"message", b"__redis__:invalidate", None]
 
 
-def test_redirect_when_the_readers_node_dies_then_the_listener_is_cut_off(
+def test_tracking_redirect_target_is_closed_when_the_readers_node_dies(
     trio: Cluster, clients: Clients
 ) -> None:
     """Else it would trust for ever what was read there."""
@@ -175,7 +177,9 @@ def test_redirect_when_the_readers_node_dies_then_the_listener_is_cut_off(
     assert is_cut_off(clients.far)
 
 
-def test_redirect_when_the_listener_leaves_then_the_reader_knows(clients: Clients) -> None:
+def test_tracking_client_gets_redir_broken_when_its_remote_target_disconnects(
+    clients: Clients,
+) -> None:
     clients.near.ask("HELLO", "3")
     number = redirect(clients.near, clients.far)
 

@@ -42,7 +42,7 @@ def slow(client: RespConnection, *args: str) -> list[Any]:
     return [row for row in rows if row[3] == [arg.encode() for arg in args]]
 
 
-def test_slow_requests_when_any_node_is_asked_then_each_is_shown_once_with_its_client(
+def test_slowlog_at_any_node_shows_each_command_once_with_its_client(
     clients: dict[str, RespConnection],
 ) -> None:
     """Every node does a write, and takes long for it: the client is at one of them."""
@@ -62,7 +62,7 @@ def test_slow_requests_when_any_node_is_asked_then_each_is_shown_once_with_its_c
                 assert row[4] == address_of(client), args
 
 
-def test_slow_log_then_the_newest_comes_first_and_is_counted(
+def test_slowlog_get_len_and_reset_cover_the_whole_cluster(
     clients: dict[str, RespConnection],
 ) -> None:
     log_everything(clients)
@@ -88,7 +88,7 @@ def test_slow_log_then_the_newest_comes_first_and_is_counted(
         assert client.ask("SLOWLOG", "GET") == []
 
 
-def test_slow_log_when_a_node_hangs_then_it_has_those_of_the_others(
+def test_slowlog_omits_only_the_entries_of_a_hung_node(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
     log_everything(clients)
@@ -103,7 +103,7 @@ def test_slow_log_when_a_node_hangs_then_it_has_those_of_the_others(
     assert shown == [1, 1, 0]
 
 
-def test_function_that_runs_when_any_node_is_asked_then_it_is_shown_and_ended(
+def test_function_stats_and_kill_work_from_any_node(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
     """The primary runs it, whoever has called it."""
@@ -123,7 +123,7 @@ def test_function_that_runs_when_any_node_is_asked_then_it_is_shown_and_ended(
         assert "killed by user" in str(next(clients[caller].replies()))
 
 
-def test_refused_requests_when_any_node_is_asked_then_those_of_all_are_shown(
+def test_acl_log_at_any_node_shows_the_denials_of_all_nodes(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
     """With the last one first, until they are forgotten."""
@@ -150,7 +150,7 @@ def test_refused_requests_when_any_node_is_asked_then_those_of_all_are_shown(
     first.ask("ACL", "DELUSER", "guest")
 
 
-def test_stats_when_one_node_resets_them_then_all_are_reset(
+def test_config_resetstat_resets_all_nodes(
     clients: dict[str, RespConnection],
 ) -> None:
     def counted(client: RespConnection) -> bool:

@@ -14,7 +14,7 @@ from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import RawClient, agree_on, client_of, connect
 
 
-def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: TCPServer) -> None:
+def test_config_set_with_one_invalid_value_changes_nothing(server: TCPServer) -> None:
     """All or nothing, with Redis' own texts."""
     with client_of(server) as client:
         assert client.config_set("maxmemory", "1gb", "maxclients", 7)
@@ -52,9 +52,7 @@ def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: 
     ],
 )
 @pytest.mark.slow
-def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
-    server: TCPServer, line: str, error: str
-) -> None:
+def test_refused_config_set_explains_why(server: TCPServer, line: str, error: str) -> None:
     with client_of(server) as client, pytest.raises(redis.ResponseError) as caught:
         client.execute_command("CONFIG SET", *line.split())
 
@@ -83,7 +81,7 @@ def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
     ],
 )
 @pytest.mark.slow
-def test_config_when_a_tool_sets_it_then_it_reads_the_same(
+def test_config_get_returns_what_config_set_was_given(
     server: TCPServer, name: str, value: str
 ) -> None:
     """Some of these mean nothing here, and no value of theirs does harm."""
@@ -95,7 +93,7 @@ def test_config_when_a_tool_sets_it_then_it_reads_the_same(
     root.setLevel(level)
 
 
-def test_config_set_maxmemory_when_the_host_has_less_then_it_is_said_as_at_the_start(
+def test_config_set_maxmemory_above_host_memory_logs_a_warning(
     server: TCPServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     with client_of(server) as client:
@@ -104,7 +102,7 @@ def test_config_set_maxmemory_when_the_host_has_less_then_it_is_said_as_at_the_s
     assert "may then kill the node" in caplog.text
 
 
-def test_config_when_a_setting_has_two_names_then_both_read_the_same(server: TCPServer) -> None:
+def test_config_aliases_return_the_same_value(server: TCPServer) -> None:
     """ioBroker sets the older name of this one whenever it connects."""
     with client_of(server) as client:
         assert client.config_set("lua-time-limit", 10_000)
@@ -114,7 +112,7 @@ def test_config_when_a_setting_has_two_names_then_both_read_the_same(server: TCP
     assert found == {"busy-reply-threshold": "10000", "hash-max-ziplist-value": "7"}
 
 
-def test_config_when_a_name_is_asked_for_then_it_comes_back_as_it_was_written(
+def test_config_get_returns_each_name_once_as_the_client_spelled_it(
     server: TCPServer,
 ) -> None:
     """Of a pattern all names come but those that are there already."""
@@ -124,7 +122,7 @@ def test_config_when_a_name_is_asked_for_then_it_comes_back_as_it_was_written(
     assert found == {"SLAVEOF": "", "replicaof": ""}
 
 
-def test_config_when_a_size_has_one_letter_then_its_unit_is_decimal(server: TCPServer) -> None:
+def test_config_size_units_k_m_g_are_decimal_as_in_redis(server: TCPServer) -> None:
     """So it is in Redis: 1k is 1000, and 1kb 1024."""
     with client_of(server) as client:
         assert client.config_set("maxmemory", "5g", "repl-backlog-size", "5gb")
@@ -133,7 +131,7 @@ def test_config_when_a_size_has_one_letter_then_its_unit_is_decimal(server: TCPS
     assert found == {"maxmemory": "5000000000", "repl-backlog-size": "5368709120"}
 
 
-def test_config_when_a_size_is_empty_then_it_is_0_as_in_redis(server: TCPServer) -> None:
+def test_config_set_treats_an_empty_size_as_0(server: TCPServer) -> None:
     with client_of(server) as client:
         client.config_set("maxmemory", "1gb")
         client.config_set("maxmemory", "")
@@ -141,7 +139,7 @@ def test_config_when_a_size_is_empty_then_it_is_0_as_in_redis(server: TCPServer)
         assert client.config_get("maxmemory") == {"maxmemory": "0"}
 
 
-def test_config_when_a_size_means_nothing_here_then_it_reads_in_bytes_too(
+def test_config_get_reports_the_unused_repl_backlog_size_in_bytes(
     server: TCPServer,
 ) -> None:
     """Tools compare it with what they wanted."""
@@ -150,14 +148,14 @@ def test_config_when_a_size_means_nothing_here_then_it_reads_in_bytes_too(
         assert client.config_get("repl-backlog-size") == {"repl-backlog-size": "10485760"}
 
 
-def test_config_when_all_is_set_to_what_it_is_then_ok(server: TCPServer) -> None:
+def test_config_set_accepts_every_value_that_config_get_returns(server: TCPServer) -> None:
     """Tools read the settings of one server and write them to another."""
     with client_of(server) as client:
         for name, value in client.config_get("*").items():
             assert client.config_set(name, value), name
 
 
-def test_config_when_less_is_asked_than_what_is_promised_then_ok(server: TCPServer) -> None:
+def test_config_set_accepts_but_ignores_weaker_durability_settings(server: TCPServer) -> None:
     """And what was promised stays."""
     with client_of(server) as client:
         assert client.config_set("appendonly", "no", "appendfsync", "everysec")
@@ -166,7 +164,7 @@ def test_config_when_less_is_asked_than_what_is_promised_then_ok(server: TCPServ
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux has it")
-def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_read_as_slowly(
+def test_short_tcp_keepalive_sets_no_timeout_for_slow_readers(
     server: TCPServer,
 ) -> None:
     """Firewalls forget silent connections, so people set it low."""
@@ -186,7 +184,7 @@ def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_re
         assert read_ms == 0  # no limit
 
 
-def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
+def test_config_set_timeout_closes_idle_clients_but_not_subscribers(
     clock: SteppedClock, server: TCPServer
 ) -> None:
     idle, listener = RawClient(server), RawClient(server)
@@ -212,7 +210,7 @@ def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
         ("slave-serve-stale-data", "yes"),
     ],
 )
-def test_config_set_when_it_would_lift_a_guard_then_it_is_accepted_and_changes_nothing(
+def test_config_set_accepts_but_ignores_disabling_a_safeguard(
     server: TCPServer, name: str, value: str
 ) -> None:
     with client_of(server) as client:
@@ -221,7 +219,7 @@ def test_config_set_when_it_would_lift_a_guard_then_it_is_accepted_and_changes_n
         assert client.config_get("*") == before
 
 
-def test_buffer_limit_when_classes_are_set_one_by_one_then_all_nodes_get_all_of_them(
+def test_client_output_buffer_limit_classes_set_one_by_one_are_merged_cluster_wide(
     server: TCPServer,
 ) -> None:
     name, both = "client-output-buffer-limit", "normal 0 0 0 slave 1 2 3 pubsub 1048576 1000 60"

@@ -22,7 +22,7 @@ FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbu
     rbs rbp obl oll omem tot-mem events cmd user redir resp"""
 
 
-def test_list_when_asked_then_shows_what_each_client_does(
+def test_client_list_shows_the_redis_fields_for_each_client(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """In the fields that libraries read, and by kind or number."""
@@ -47,7 +47,7 @@ def test_list_when_asked_then_shows_what_each_client_does(
         assert [row["name"] for row in client.client_list(client_id=[mine["id"]])] == ["me"]
 
 
-def test_list_when_a_client_invents_a_subcommand_then_it_adds_no_line(server: TCPServer) -> None:
+def test_unknown_subcommand_cannot_inject_a_line_into_client_list(server: TCPServer) -> None:
     """Each client has one line, and its command is the last field but two."""
     with connect(server) as sock, client_of(server) as client:
         sock.sendall(encode_request([b"CLIENT", b"x\nid=7 addr=10.0.0.1:1 name=forged"]))
@@ -56,7 +56,7 @@ def test_list_when_a_client_invents_a_subcommand_then_it_adds_no_line(server: TC
         assert sorted(row["cmd"] for row in client.client_list()) == ["client", "client|list"]
 
 
-def test_kill_when_a_filter_matches_then_that_client_is_cut_off(server: TCPServer) -> None:
+def test_client_kill_closes_clients_by_address_or_type(server: TCPServer) -> None:
     """The one that asks is spared unless it says otherwise, and gets its answer even then."""
     victim, bystander = connect(server), connect(server)
     host, port = victim.getsockname()
@@ -75,7 +75,7 @@ def test_kill_when_a_filter_matches_then_that_client_is_cut_off(server: TCPServe
     assert raw.sock.recv(1) == b""
 
 
-def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPServer) -> None:
+def test_client_kill_filters_by_user_maxage_and_laddr(server: TCPServer) -> None:
     """Filters of Redis 7.0, and MAXAGE of 7.4: whoever is connected at least so long."""
     victim = connect(server)
     host, port = server.socket.getsockname()
@@ -111,7 +111,7 @@ def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPSer
         (["PUBLISH a b"], "", ":0"),
     ],
 )
-def test_pause_when_it_is_for_writes_then_reads_go_on(
+def test_client_pause_write_blocks_writes_but_not_reads(
     server: TCPServer, node: PromptNode, lines: list[str], at_once: str, later: str
 ) -> None:
     """A write waits on every request path. The longer of two pauses counts."""
@@ -132,14 +132,14 @@ def test_pause_when_it_is_for_writes_then_reads_go_on(
         writer.expect(later)
 
 
-def test_admin_request_when_its_handshake_was_not_for_a_repair_then_it_changes_no_user(server):
+def test_admin_request_without_a_repair_handshake_cannot_run_acl_setuser(server):
     """Whoever has a member's address could relay the handshake of a node."""
     assert b'"commands"' in answer_admin_request(server.service, b"ACL SETUSER eve on nopass +@all")
 
     assert server.service.access.find_user("eve") is None
 
 
-def test_pause_when_it_is_for_all_then_the_cluster_goes_on(server: TCPServer) -> None:
+def test_client_pause_all_still_allows_status_and_unpause(server: TCPServer) -> None:
     """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000")
@@ -155,7 +155,7 @@ def test_pause_when_it_is_for_all_then_the_cluster_goes_on(server: TCPServer) ->
         reader.expect("+PONG")
 
 
-def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
+def test_paused_write_of_a_killed_client_is_not_executed(
     server: TCPServer,
 ) -> None:
     """That may be why the operator has paused them."""
@@ -172,7 +172,7 @@ def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
         assert operator.get("n") is None
 
 
-def test_pause_when_the_node_closes_its_clients_then_they_are_refused(
+def test_paused_writes_are_refused_when_the_node_closes_its_clients(
     server: TCPServer, node: PromptNode
 ) -> None:
     """The pause holds at the other nodes too, so their writes must not execute here."""
@@ -187,7 +187,7 @@ def test_pause_when_the_node_closes_its_clients_then_they_are_refused(
     assert b"n" not in node.store.keys
 
 
-def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: TCPServer) -> None:
+def test_client_unblock_ends_a_blocked_wait_command(server: TCPServer) -> None:
     """WAIT is the only command here that blocks."""
     waiter = RawClient(server)
     with client_of(server) as client:
@@ -201,7 +201,7 @@ def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: 
             assert waiter.file.readline().decode().startswith(answer)
 
 
-def test_reply_when_it_is_off_then_requests_are_done_in_silence(server: TCPServer) -> None:
+def test_client_reply_off_executes_requests_without_replies(server: TCPServer) -> None:
     """Also those that came with the one that turns replies on again."""
     client = RawClient(server)
     client.send_lines(
@@ -217,7 +217,7 @@ def test_reply_when_it_is_off_then_requests_are_done_in_silence(server: TCPServe
     client.expect("$1 3")
 
 
-def test_reply_when_one_is_skipped_then_the_next_request_has_none(server: TCPServer) -> None:
+def test_client_reply_skip_suppresses_the_next_reply(server: TCPServer) -> None:
     """Nor has CLIENT REPLY SKIP itself."""
     client = RawClient(server)
     client.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
@@ -228,7 +228,7 @@ def test_reply_when_one_is_skipped_then_the_next_request_has_none(server: TCPSer
     client.expect(":4")
 
 
-def test_reply_that_is_skipped_when_replies_are_off_then_they_stay_off(
+def test_client_reply_skip_does_not_end_client_reply_off(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = RawClient(server)
@@ -239,23 +239,21 @@ def test_reply_that_is_skipped_when_replies_are_off_then_they_stay_off(
     client.expect("+OK $3 end")
 
 
-def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
+def test_client_setname_rejects_an_overlong_name(server: TCPServer) -> None:
     """ACL LOG and the slow log keep copies of it."""
     with connect(server) as sock:
         sock.sendall(encode_request([b"CLIENT", b"SETNAME", b"n" * (NAME_BYTES_MAX + 1)]))
         assert sock.recv(1000).startswith(b"-ERR a client name may have")
 
 
-def test_pause_when_an_earlier_one_has_expired_unnoticed_then_only_the_new_one_counts() -> None:
+def test_expired_client_pause_does_not_affect_a_new_one() -> None:
     pause = Pause().extended(5, 0, only_writes=False)
 
     assert pause.extended(5, 1000, only_writes=True) == Pause(1005, only_writes=True)
 
 
 @pytest.mark.parametrize("mode", ["SKIP", "OFF"])
-def test_client_reply_when_queued_in_multi_then_every_request_still_gets_its_reply(
-    server: TCPServer, mode: str
-) -> None:
+def test_client_reply_inside_multi_suppresses_no_reply(server: TCPServer, mode: str) -> None:
     agree_on(server.service.store, PROGRAM.level)
     client = RawClient(server)
 

@@ -36,12 +36,12 @@ from tests.support.processes.cluster import eventually
         (b"\x00\x7f\xff", r'"\x00\x7f\xff"'),
     ],
 )
-def test_argument_is_shown_as_redis_shows_it(arg: bytes, shown: str) -> None:
+def test_monitor_quotes_arguments_as_redis_does(arg: bytes, shown: str) -> None:
     """So that a line stays a line."""
     assert quoted(arg).decode() == shown
 
 
-def test_monitor_sees_what_is_done_until_reset(server: TCPServer, node: PromptNode) -> None:
+def test_monitor_shows_commands_until_reset(server: TCPServer, node: PromptNode) -> None:
     """Requests of all clients, on every request path."""
     agree_on(node.store, PROGRAM.level)
     watcher, other = RawClient(server), RawClient(server)
@@ -70,7 +70,7 @@ def seen_by(watcher: RawClient, count: int) -> list[str]:
     return [" ".join(match.groups()) for line in lines if (match := re.fullmatch(pattern, line))]
 
 
-def test_monitor_sees_a_transaction_when_it_is_done_and_nothing_that_was_refused(
+def test_monitor_shows_executed_commands_but_not_refused_or_discarded_ones(
     server: TCPServer, node: PromptNode
 ) -> None:
     """What only operators may send is not shown either. All this is as in Redis."""
@@ -91,7 +91,7 @@ def test_monitor_sees_a_transaction_when_it_is_done_and_nothing_that_was_refused
     ]
 
 
-def test_monitor_when_a_client_waits_then_shows_that_at_once(
+def test_monitor_shows_a_blocking_command_as_soon_as_it_blocks(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -113,7 +113,7 @@ def test_monitor_when_a_client_waits_then_shows_that_at_once(
     assert seen_by(watcher, 3) == ['0 "RPUSH" "a" "x"', '0 "RPUSH" "b" "x"', '0 "ECHO" "end"']
 
 
-def test_monitor_when_it_asks_for_keys_then_is_refused(server: TCPServer) -> None:
+def test_monitor_client_cannot_access_the_keyspace(server: TCPServer) -> None:
     """A second MONITOR has no answer."""
     watcher = RawClient(server)
     watcher.send_lines("MONITOR", "MONITOR", "GET k", "PING")
@@ -124,7 +124,7 @@ def test_monitor_when_it_asks_for_keys_then_is_refused(server: TCPServer) -> Non
     assert seen_by(watcher, 1) == ['0 "PING"']
 
 
-def test_monitor_when_an_argument_is_long_then_it_is_quoted_in_chunks(
+def test_monitor_quotes_a_long_argument_in_chunks(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a whole, one of 60 MB would stop all threads for seconds, and the primary would be replaced."""
@@ -145,7 +145,7 @@ def test_monitor_when_an_argument_is_long_then_it_is_quoted_in_chunks(
     assert max(lengths) == monitor.CHUNK_BYTES
 
 
-def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwords(
+def test_slowlog_records_keyless_commands_with_passwords_redacted(
     clock: SteppedClock, server: TCPServer
 ) -> None:
     """What counts is the work: a client that waits keeps nobody busy."""
@@ -167,7 +167,9 @@ def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwo
 
 
 @pytest.mark.slow
-def test_slow_log_when_scripts_run_then_they_are_in_it(server: TCPServer, node: PromptNode) -> None:
+def test_slowlog_records_scripts_with_their_client_name(
+    server: TCPServer, node: PromptNode
+) -> None:
     """Alone or in a transaction, each under its own name and that of its client."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
@@ -182,7 +184,7 @@ def test_slow_log_when_scripts_run_then_they_are_in_it(server: TCPServer, node: 
     assert b"EXEC" not in entries
 
 
-def test_slow_log_when_a_client_has_waited_then_it_shows_what_that_has_said(
+def test_slowlog_shows_a_served_blpop_as_the_client_sent_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     """The log of the cluster has it inside of another command."""
@@ -198,7 +200,7 @@ def test_slow_log_when_a_client_has_waited_then_it_shows_what_that_has_said(
         assert b"BLPOP l 0" in [entry["command"] for entry in client.slowlog_get()]
 
 
-def test_slow_log_when_transactions_are_slow_then_it_shows_each_of_their_slow_commands(
+def test_slowlog_shows_the_commands_of_a_transaction_instead_of_exec(
     server: TCPServer, node: PromptNode
 ) -> None:
     """As Redis does, and not the command that holds them in the log of the cluster."""
@@ -219,7 +221,7 @@ def test_slow_log_when_transactions_are_slow_then_it_shows_each_of_their_slow_co
     assert not [each for each in shown if each.startswith((b"EXEC", b"VERSION"))]
 
 
-def test_slow_log_when_a_transaction_is_long_then_its_short_commands_are_not_in_it() -> None:
+def test_slowlog_omits_the_fast_commands_of_a_slow_transaction() -> None:
     log, writes = SlowLog(), [(NO_ENVELOPE, [b"SET", b"%d" % number, b"v"]) for number in range(3)]
     log.slower_than_s = 2.0
 
@@ -229,7 +231,7 @@ def test_slow_log_when_a_transaction_is_long_then_its_short_commands_are_not_in_
     assert [(entry.args[1], entry.duration_us) for entry in log.entries] == [(b"1", 2_500_000)]
 
 
-def test_slow_log_when_a_user_is_set_then_it_shows_no_hash_of_a_password(
+def test_slowlog_shows_no_password_hash_for_acl_setuser(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -243,7 +245,7 @@ def test_slow_log_when_a_user_is_set_then_it_shows_no_hash_of_a_password(
     assert hash_password(b"open-sesame").encode() not in shown
 
 
-def test_slow_log_when_a_command_is_between_nodes_then_it_shows_its_name_alone() -> None:
+def test_slowlog_redacts_the_payload_of_internal_commands() -> None:
     log = SlowLog()
     for name in (b"JOB", b"CALLED", b"UNREAD"):
         log.record(1.0, [[name, b"id", b"\x03\x00set"]])
@@ -252,7 +254,7 @@ def test_slow_log_when_a_command_is_between_nodes_then_it_shows_its_name_alone()
     assert shown == [b"JOB id (redacted)", b"CALLED id (redacted)", b"UNREAD id (redacted)"]
 
 
-def test_slow_log_when_many_writes_are_answered_then_it_takes_new_ones_meanwhile() -> None:
+def test_slowlog_accepts_new_entries_while_it_attributes_writes_to_clients() -> None:
     """The thread that applies entries writes into it."""
     log, long_key = SlowLog(), b"k" * 500
     log.record(1.0, [[b"SET", long_key, b"1"]], index=1)
@@ -270,7 +272,7 @@ def test_slow_log_when_many_writes_are_answered_then_it_takes_new_ones_meanwhile
     assert [entry.address for entry in log.entries] == ["host:1", "", "host:1", ""]
 
 
-def test_slow_log_has_the_commands_that_took_long(server: TCPServer) -> None:
+def test_slowlog_keeps_the_newest_slow_commands_until_reset(server: TCPServer) -> None:
     """With the newest first, for as many as were asked for, until they are forgotten."""
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0, "slowlog-max-len", 3)
@@ -293,12 +295,12 @@ def test_slow_log_has_the_commands_that_took_long(server: TCPServer) -> None:
         assert client.slowlog_len() == 0
 
 
-def test_slow_log_when_there_are_too_many_arguments_then_it_says_so(server: TCPServer) -> None:
+def test_slowlog_get_rejects_extra_arguments(server: TCPServer) -> None:
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="for 'GET'"):
         client.execute_command("SLOWLOG", "GET", "1", "2")
 
 
-def test_latency_has_the_spikes_once_they_are_recorded(server: TCPServer) -> None:
+def test_latency_commands_report_spikes_once_a_threshold_is_set(server: TCPServer) -> None:
     """None before a threshold was set."""
     with client_of(server) as client:
         client.get("k")
@@ -317,7 +319,7 @@ def test_latency_has_the_spikes_once_they_are_recorded(server: TCPServer) -> Non
         assert client.execute_command("LATENCY LATEST") == []
 
 
-def test_write_when_it_takes_long_then_the_log_says_so(
+def test_slow_write_is_reported_in_the_server_log(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,

@@ -30,7 +30,7 @@ class FollowingNode(PromptNode):
 
 
 @pytest.mark.slow
-def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
+def test_leader_change_publishes_switch_master_as_sentinel_does(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
     """Also those of a secondary, and those who know no channel by its name."""
@@ -64,7 +64,7 @@ def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
         expect("accounts 10.0.0.3 6379 10.0.0.3 6379")
 
 
-def test_publish_when_a_client_claims_to_know_the_primary_then_refused(tmp_path: Path) -> None:
+def test_client_cannot_publish_to_the_switch_master_channel(tmp_path: Path) -> None:
     """It could lead all of Sentinel's clients to another server."""
     claim = ("+switch-master", "mymaster 10.0.0.1 6379 10.0.0.9 6379")
     with (
@@ -75,7 +75,7 @@ def test_publish_when_a_client_claims_to_know_the_primary_then_refused(tmp_path:
         client.publish(*claim)
 
 
-def test_subcommand_when_only_redis_has_it_then_the_error_names_ours(tmp_path: Path) -> None:
+def test_unsupported_sentinel_or_cluster_subcommand_names_the_alternative(tmp_path: Path) -> None:
     advice = {
         "SENTINEL failover mymaster": "use FAILOVER",
         "CLUSTER FAILOVER": "use FAILOVER",

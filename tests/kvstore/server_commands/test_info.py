@@ -56,23 +56,21 @@ def titles(client: redis.Redis, *sections: str) -> list[str]:
         ("default commandstats", (*DEFAULT[:8], "Commandstats", *DEFAULT[8:])),
     ],
 )
-def test_sections_when_named_then_these_come_in_their_order(
+def test_info_returns_the_requested_sections_in_standard_order(
     client: redis.Redis, asked: str, shown: tuple[str, ...]
 ) -> None:
     assert titles(client, *asked.split()) == [*shown]
 
 
 @pytest.mark.parametrize("asked", ["all", "everything", "nosuch ALL"])
-def test_sections_when_all_are_wanted_then_those_on_request_come_too(
-    client: redis.Redis, asked: str
-) -> None:
+def test_info_all_includes_commandstats_and_latencystats(client: redis.Redis, asked: str) -> None:
     assert {*titles(client, *asked.split())} == {*DEFAULT, "Commandstats", "Latencystats"}
 
 
 # ---- Fields that others read ---------------------------------------------------------------------
 
 
-def test_info_has_all_that_redis_exporter_reads_unless_there_is_a_reason(
+def test_info_has_every_redis_exporter_field_except_documented_omissions(
     client: redis.Redis, node: PromptNode
 ) -> None:
     lines = EXPORTER_FIELDS.read_text().splitlines()
@@ -89,7 +87,7 @@ def test_info_has_all_that_redis_exporter_reads_unless_there_is_a_reason(
 # ---- What they say -------------------------------------------------------------------------------
 
 
-def test_traffic_when_a_request_comes_then_its_bytes_and_those_of_the_reply_count(
+def test_network_stats_count_request_and_reply_bytes(
     server: TCPServer,
 ) -> None:
     with connect(server) as sock:  # whose PING was read, so it is counted
@@ -106,14 +104,14 @@ def test_traffic_when_a_request_comes_then_its_bytes_and_those_of_the_reply_coun
     assert traffic.sent.totals()[0] - sent_before[0] >= 8
 
 
-def test_traffic_when_a_client_takes_nothing_then_no_sending_counts() -> None:
+def test_network_stats_do_not_count_a_zero_byte_send() -> None:
     sent = ByteCounter()
     sent.record(0)
     sent.record(5)
     assert sent.totals() == (5, 1)
 
 
-def test_blocked_clients_when_one_waits_then_it_counts_until_it_leaves(
+def test_info_counts_a_blocked_client_until_it_is_served_or_disconnects(
     server: TCPServer, client: redis.Redis
 ) -> None:
     """Those with a time limit count once more."""
@@ -136,7 +134,7 @@ def test_blocked_clients_when_one_waits_then_it_counts_until_it_leaves(
     assert not server.service.blocked
 
 
-def test_commandstats_when_a_command_has_subcommands_then_each_has_a_line(
+def test_commandstats_has_a_line_per_known_subcommand(
     client: redis.Redis,
 ) -> None:
     """As in Redis. An unknown subcommand gets none."""
@@ -151,7 +149,7 @@ def test_commandstats_when_a_command_has_subcommands_then_each_has_a_line(
     assert not any("no:such" in name for name in rows)
 
 
-def test_latencystats_when_most_are_fast_then_only_the_last_percentile_is_slow(
+def test_latencystats_shows_rare_slow_reads_only_in_the_top_percentile(
     server: TCPServer, client: redis.Redis
 ) -> None:
     """The figures are the upper bounds of buckets that double in size."""
@@ -164,7 +162,7 @@ def test_latencystats_when_most_are_fast_then_only_the_last_percentile_is_slow(
 
 
 @pytest.mark.slow
-def test_avg_ttl_when_keys_expire_then_it_is_their_mean(client: redis.Redis) -> None:
+def test_info_avg_ttl_is_the_mean_ttl_of_expiring_keys(client: redis.Redis) -> None:
     for number in range(200):
         client.set(f"short{number}", "", ex=1000)
         client.set(f"long{number}", "", exat=2**32)
@@ -180,7 +178,7 @@ def test_avg_ttl_when_keys_expire_then_it_is_their_mean(client: redis.Redis) -> 
     assert client.info("keyspace")["db0"]["avg_ttl"] == 0
 
 
-def test_excess_when_it_comes_and_goes_then_all_times_are_added() -> None:
+def test_over_limit_timer_sums_all_periods_over_the_limit() -> None:
     times = iter((1.0, 3.0, 6.0, 6.5, 6.5))
     excess = OverLimitTimer(Clock(lambda: next(times)))
     for is_too_much in (False, True, True, False, True):
@@ -191,7 +189,7 @@ def test_excess_when_it_comes_and_goes_then_all_times_are_added() -> None:
     assert excess.total_s == 0
 
 
-def test_excess_when_it_is_reset_meanwhile_then_there_is_none() -> None:
+def test_over_limit_timer_survives_a_reset_during_a_sample() -> None:
     """CONFIG RESETSTAT runs on another thread than the sampler, whose failure stops the node."""
 
     def read_clock() -> float:
@@ -209,7 +207,7 @@ def test_excess_when_it_is_reset_meanwhile_then_there_is_none() -> None:
     assert excess.current_s == 0
 
 
-def test_errors_when_scripts_add_others_meanwhile_then_they_are_counted(
+def test_errorstats_tolerates_scripts_adding_error_codes_concurrently(
     server: TCPServer,
 ) -> None:
     class ErrorCode(str):
@@ -230,18 +228,14 @@ def test_errors_when_scripts_add_others_meanwhile_then_they_are_counted(
     assert statistics.errors_by_code() == {"ERR": 3}
 
 
-def test_scripts_when_the_store_is_busy_then_they_are_counted_without_it(
-    server: TCPServer, node: PromptNode
-) -> None:
+def test_script_cache_stats_do_not_need_the_store_lock(server: TCPServer, node: PromptNode) -> None:
     """ioredis sends INFO whenever it connects."""
     with node.machine.lock:
         usage = in_thread(server.service.scripts.cache.usage)
         assert usage.result(WAIT_TIMEOUT_S) == (0, 0)
 
 
-def test_functions_when_there_are_libraries_then_they_are_counted(
-    client: redis.Redis, node: PromptNode
-) -> None:
+def test_info_counts_libraries_and_functions(client: redis.Redis, node: PromptNode) -> None:
     found = [
         Library(b"one", b"code", [Function(b"a", [], None), Function(b"b", [], None)]),
         Library(b"two", b"code", [Function(b"c", [], None)]),

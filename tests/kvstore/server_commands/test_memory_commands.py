@@ -100,7 +100,7 @@ def largest(report: Document) -> list[str]:
 # ---- The figures ----
 
 
-def test_full_scan_has_exact_totals(filled: Any) -> None:
+def test_full_memory_report_has_exact_totals(filled: Any) -> None:
     report = report_of(filled, scans_all=True)
 
     assert not report["is_sample"]
@@ -117,7 +117,7 @@ def test_full_scan_has_exact_totals(filled: Any) -> None:
 
 
 @pytest.mark.parametrize("count", [3, 1500])  # inline, and in blocks
-def test_largest_keys_have_the_length_of_each_collection(admin: Any, count: int) -> None:
+def test_memory_report_shows_the_length_of_each_large_collection(admin: Any, count: int) -> None:
     names = [f"{n:050}" for n in range(count)]
     admin.rpush("list", *names)
     admin.sadd("set", *names)
@@ -134,7 +134,7 @@ def test_largest_keys_have_the_length_of_each_collection(admin: Any, count: int)
     assert lengths == collections | {"empty": 0, "string": None}
 
 
-def test_report_when_an_older_node_sends_no_length_then_it_is_null(admin: Any) -> None:
+def test_memory_report_shows_a_null_length_for_an_older_node(admin: Any) -> None:
     admin.rpush("list", "a")
 
     def ask(argv: Argv) -> Any:
@@ -148,7 +148,7 @@ def test_report_when_an_older_node_sends_no_length_then_it_is_null(admin: Any) -
     assert report["largest_keys"][0]["length"] is None
 
 
-def test_sample_finds_every_large_value_and_is_not_skewed_by_them(filled: Any) -> None:
+def test_sampled_memory_report_finds_all_large_values_without_skew(filled: Any) -> None:
     exact, report = report_of(filled, scans_all=True), report_of(filled)
 
     assert report["is_sample"]
@@ -162,7 +162,7 @@ def test_sample_finds_every_large_value_and_is_not_skewed_by_them(filled: Any) -
     )
 
 
-def test_sample_when_time_is_over_then_a_tenth_and_the_large_values_are_enough(
+def test_sampled_memory_report_stops_at_a_tenth_of_the_sample_when_time_is_up(
     filled: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_report, "SAMPLE_KEYS", 15_000)
@@ -174,7 +174,7 @@ def test_sample_when_time_is_over_then_a_tenth_and_the_large_values_are_enough(
     assert column(report, "types")["list"] == 2
 
 
-def test_small_data_set_is_scanned_whole(admin: Any) -> None:
+def test_memory_report_scans_a_small_data_set_completely(admin: Any) -> None:
     assert report_of(admin)["total"]["keys"] == 0
     set_all(admin, (f"k:{n}" for n in range(SAMPLE_KEYS)))
     progress = Mock()
@@ -186,14 +186,14 @@ def test_small_data_set_is_scanned_whole(admin: Any) -> None:
     progress.assert_called_with(SAMPLE_KEYS, SAMPLE_KEYS)
 
 
-def test_large_key_without_a_separator_has_its_own_row(admin: Any) -> None:
+def test_memory_report_lists_a_large_key_without_a_prefix_separately(admin: Any) -> None:
     admin.rpush("celery", *["x" * 1000] * 40)
     admin.set("counter", "x" * 1000)
 
     assert column(report_of(admin), "prefixes") == {"celery": 1, "": 1}
 
 
-def test_scan_when_keys_come_and_go_then_each_lasting_key_counts_once(admin: Any) -> None:
+def test_memory_scan_counts_each_stable_key_once_despite_concurrent_writes(admin: Any) -> None:
     """The table is split into shards meanwhile."""
     set_all(admin, (f"stays:{n}" for n in range(5000)))
     set_all(admin, (f"goes:{n}" for n in range(2000)))
@@ -207,13 +207,13 @@ def test_scan_when_keys_come_and_go_then_each_lasting_key_counts_once(admin: Any
     assert column(report_of(admin, scans_all=True, progress=churn), "prefixes")["stays:"] == 5000
 
 
-def test_sample_when_the_database_is_flushed_meanwhile_then_it_ends(admin: Any) -> None:
+def test_sampled_memory_report_terminates_after_a_concurrent_flushall(admin: Any) -> None:
     set_all(admin, (f"k:{n}" for n in range(2 * SAMPLE_KEYS)))
 
     assert report_of(admin, progress=lambda *_: admin.flushall())["total"]["keys"] == 0
 
 
-def test_overview_has_the_limit_and_the_counters(admin: Any) -> None:
+def test_memory_overview_shows_maxmemory_and_the_hit_rate(admin: Any) -> None:
     empty = report_of(admin)
     admin.config_set("maxmemory", "1gb")
     run(admin, ["SET k v", "GET k", "GET k", "GET k", "GET missing"])
@@ -230,7 +230,7 @@ def test_overview_has_the_limit_and_the_counters(admin: Any) -> None:
 
 
 @pytest.mark.parametrize("scans_all", [False, True])
-def test_step_examines_one_page_of_keys(
+def test_memory_scan_examines_one_page_of_keys_per_step(
     filled: Any, scans_all: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Under the store lock."""
@@ -243,7 +243,7 @@ def test_step_examines_one_page_of_keys(
 
 
 @pytest.mark.parametrize("small_count", [0, 9000], ids=["one dict", "shards"])
-def test_search_for_large_values_is_bounded_and_finds_each_once(
+def test_paged_search_for_large_values_finds_each_once(
     server: TCPServer, admin: Any, small_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(key_sizes, "PAGE_KEYS", 7)
@@ -263,7 +263,7 @@ def test_search_for_large_values_is_bounded_and_finds_each_once(
     assert len(pages) > small_count // 200  # a step probes few keys, even if it finds none
 
 
-def test_report_tracks_few_prefixes_and_collects_no_garbage_whatever_the_keys_are(
+def test_memory_report_bounds_its_prefix_table_for_random_key_names(
     admin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A hundred young collections lead to a full one, which visits every block of every list."""
@@ -291,7 +291,7 @@ def test_report_tracks_few_prefixes_and_collects_no_garbage_whatever_the_keys_ar
     assert collections[-1] - collections[0] <= 2  # of more than twenty pages
 
 
-def test_report_counts_as_no_hit_and_no_access(
+def test_memory_report_counts_as_no_keyspace_hit_or_key_access(
     server: TCPServer, admin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run(admin, ["SET 0 v", "SETRANGE large 100000 x"])
@@ -318,7 +318,7 @@ def test_report_counts_as_no_hit_and_no_access(
         ("+memory|overview +memory|scan", []),
     ],
 )
-def test_user_sees_only_the_names_of_readable_keys(
+def test_memory_report_names_only_keys_that_the_user_may_read(
     admin: Any, rules: str, names: list[str]
 ) -> None:
     run(admin, ["SET app:1 v", "SET secret:1 v", "SELECT 3", "SET app:in-3 v", "SELECT 0"])
@@ -337,7 +337,7 @@ def test_user_sees_only_the_names_of_readable_keys(
 
 
 @pytest.mark.parametrize("transaction", [False, True])
-def test_scan_in_a_pipeline_or_transaction_sees_the_writes_before_it(
+def test_memory_scan_in_a_pipeline_or_transaction_sees_earlier_writes(
     admin: Any, transaction: bool
 ) -> None:
     pipeline = admin.pipeline(transaction=transaction).set("a:1", "v")
@@ -350,7 +350,7 @@ def test_scan_in_a_pipeline_or_transaction_sees_the_writes_before_it(
 
 
 @pytest.mark.usefixtures("real_time")
-def test_scan_in_a_script_is_refused(admin: Any) -> None:
+def test_memory_scan_in_a_script_is_refused(admin: Any) -> None:
     """A script must give the same result on every node."""
     with pytest.raises(redis.ResponseError, match="command"):
         admin.eval("return redis.call('MEMORY', 'SCAN', 0, 0)", 0)
@@ -368,13 +368,15 @@ def test_scan_in_a_script_is_refused(admin: Any) -> None:
         ("0 0 SMALL 5", "at least 32768 bytes"),
     ],
 )
-def test_wrong_arguments_are_refused(filled: Any, args: str, message: str) -> None:
+def test_memory_scan_rejects_invalid_arguments(filled: Any, args: str, message: str) -> None:
     with pytest.raises(redis.ResponseError, match=message):
         filled.execute_command("MEMORY", "SCAN", *args.split())
 
 
 @pytest.mark.parametrize("options", [(), ("LARGE", LARGE_BYTES_MIN)])
-def test_cursor_beyond_the_end_gives_an_empty_last_page(filled: Any, options: Any) -> None:
+def test_memory_scan_cursor_beyond_the_end_gives_an_empty_last_page(
+    filled: Any, options: Any
+) -> None:
     page = json.loads(filled.execute_command("MEMORY", "SCAN", 0, 2**40, *options))
 
     assert page == {"cursor": 0, "groups": [], "largest_keys": []}

@@ -19,7 +19,7 @@ from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 
 @pytest.mark.slow
-def test_info_says_loading_while_reads_get_loading(tmp_path: Path) -> None:
+def test_info_reports_loading_while_a_node_is_cut_off_from_the_cluster(tmp_path: Path) -> None:
     with local_cluster(tmp_path) as cluster:
         assert {node.info("persistence")["loading"] for node in cluster.nodes} == {"0"}
         for node in cluster.nodes[:2]:
@@ -43,7 +43,7 @@ def test_info_says_loading_while_reads_get_loading(tmp_path: Path) -> None:
         ({"replica_reads": "stale"}, "it differs", 1),
     ],
 )
-def test_info_says_loading_only_where_clients_should_wait(
+def test_info_omits_loading_on_witnesses_and_nodes_that_serve_stale_reads(
     server: TCPServer,
     node: PromptNode,
     settings: dict[str, object],
@@ -57,7 +57,7 @@ def test_info_says_loading_only_where_clients_should_wait(
     assert info._persistence_section(server.service, node.status())["loading"] == loading
 
 
-def test_state_hash_within_an_entry_is_that_of_the_applied_index(
+def test_reported_state_hash_matches_the_applied_index_while_an_entry_is_half_applied(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -78,7 +78,7 @@ def test_state_hash_within_an_entry_is_that_of_the_applied_index(
 
 
 @pytest.mark.parametrize(("section", "count"), [(b"everything", 1), (b"server", 0)])
-def test_info_collects_the_status_once_and_only_if_a_section_shows_it(
+def test_info_collects_the_raft_status_once_and_only_for_sections_that_need_it(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, section: bytes, count: int
 ) -> None:
     callers, status = [], PromptNode.status

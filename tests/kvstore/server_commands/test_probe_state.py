@@ -19,7 +19,7 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 PROBE = "ONCE PROBE STATE"
 
 
-def test_probe_when_paused_and_not_logged_in_then_the_loop_answers(server, node, monkeypatch):
+def test_health_probe_is_answered_without_auth_and_during_client_pause(server, node, monkeypatch):
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as operator:
         operator.execute_command("ACL", "SETUSER", "default", ">secret")
@@ -39,7 +39,9 @@ def test_probe_when_paused_and_not_logged_in_then_the_loop_answers(server, node,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--secondaries", "refuse"]], ids=["level", "redirects"])
-def test_node_when_it_refuses_sessions_then_is_unavailable(tmp_path, flags, monkeypatch):
+def test_health_probe_reports_unavailable_if_the_node_refuses_client_sessions(
+    tmp_path, flags, monkeypatch
+):
     node = PromptNode()
     with serving(node, tmp_path, *flags) as server:
         if flags:
@@ -50,7 +52,7 @@ def test_node_when_it_refuses_sessions_then_is_unavailable(tmp_path, flags, monk
             assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
 
 
-def test_full_node_spares_probing_connections_up_to_a_share_of_its_slots(tmp_path):
+def test_node_at_maxclients_keeps_a_limited_number_of_health_probe_connections(tmp_path):
     (tmp_path / "password").write_text("secret\n")
     flags = "--max-clients", "4", "--password-file", str(tmp_path / "password")
     with serving(PromptNode(), tmp_path, *flags) as server, ExitStack() as stack:
@@ -78,7 +80,7 @@ def await_state(wire: Wire, state: str) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_primary", [True, False])
-def test_node_when_cut_off_then_is_unavailable_until_healed(cluster, is_primary):
+def test_health_probe_reports_unavailable_until_a_partition_heals(cluster, is_primary):
     cluster.reset()
     primary = cluster.primary()
     node = next(each for each in cluster.nodes if (each is primary) == is_primary)
@@ -92,7 +94,7 @@ def test_node_when_cut_off_then_is_unavailable_until_healed(cluster, is_primary)
 
 
 @pytest.mark.cluster
-def test_secondary_when_its_primary_is_frozen_then_is_electing_and_serves_again(cluster):
+def test_follower_of_a_frozen_leader_reports_electing_and_then_serving(cluster):
     cluster.reset()
     primary = cluster.primary()
     wire = Wire(next(each for each in cluster.nodes if each is not primary).port)
@@ -103,7 +105,7 @@ def test_secondary_when_its_primary_is_frozen_then_is_electing_and_serves_again(
         await_state(wire, "SERVING")
 
 
-def test_witness_does_not_redirect_a_probe(server, monkeypatch):
+def test_witness_answers_a_health_probe_instead_of_redirecting(server, monkeypatch):
     monkeypatch.setattr(server.service, "settings", replace(server.service.settings, witness=True))
 
     with client_of(server) as client:
@@ -122,7 +124,7 @@ def test_witness_does_not_redirect_a_probe(server, monkeypatch):
     ],
 )
 @pytest.mark.slow
-def test_raft_node_when_it_refuses_requests_then_is_unavailable(
+def test_raft_node_reports_unavailable_in_every_state_that_refuses_requests(
     server, node, monkeypatch, part, name, value
 ):
     driver = node.driver

@@ -14,13 +14,13 @@ from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS, handles
 WITHOUT_HANDLER = {"MEMORY": {b"USAGE"}, "ONCE": {b"ACK", b"NACK", b"BATCH", b"RESUME"}}
 
 
-def test_local_command_when_it_is_declared_then_it_has_a_handler():
+def test_every_declared_server_command_has_a_handler():
     local = {spec.name for spec in server_command_specs.TABLE if not spec.is_for_store}
 
     assert local - FUNCTIONS.keys() == {*TRANSACTION_COMMANDS, *_FINAL_COMMANDS}
 
 
-def test_subcommand_when_it_is_declared_then_it_has_a_handler():
+def test_every_declared_subcommand_has_a_handler():
     for command, handlers in SUBCOMMAND_HANDLERS.items():
         declared = registry.COMMANDS[command].subcommand_table.arities.keys() - {b"HELP"}
 
@@ -37,6 +37,6 @@ def test_subcommand_when_it_is_declared_then_it_has_a_handler():
         ("CONFIG GET", "has a handler already"),
     ],
 )
-def test_handler_when_its_name_is_undeclared_or_taken_then_it_is_refused(name: str, says: str):
+def test_registering_a_handler_for_an_undeclared_or_handled_command_fails(name: str, says: str):
     with pytest.raises(AssertionError, match=says):
         handles(name)(lambda client, argv: None)

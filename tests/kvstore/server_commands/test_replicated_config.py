@@ -42,7 +42,7 @@ def value(client: redis.Redis, name: str) -> str:
     return str(client.config_get(name)[name])
 
 
-def test_default_when_it_is_set_then_the_node_has_its_own_value_again(
+def test_config_set_to_default_restores_the_nodes_startup_value(
     node: PromptNode, tmp_path: Path
 ) -> None:
     with serving(node, tmp_path, "--max-memory=1gb", "--max-clients=70") as server:
@@ -65,7 +65,7 @@ def test_default_when_it_is_set_then_the_node_has_its_own_value_again(
             assert node.store.system_value(SETTINGS) is None
 
 
-def test_events_when_their_letters_are_empty_then_there_are_none(
+def test_empty_notify_keyspace_events_disables_events_despite_the_startup_flag(
     node: PromptNode, tmp_path: Path
 ) -> None:
     """As in Redis. It is not the same as the default, which may be a flag."""
@@ -80,7 +80,9 @@ def test_events_when_their_letters_are_empty_then_there_are_none(
             assert value(client, "notify-keyspace-events") == "AKE"
 
 
-def test_default_when_redis_takes_it_for_a_text_then_it_is_one(client: redis.Redis) -> None:
+def test_config_set_takes_the_word_default_literally_for_free_text_settings(
+    client: redis.Redis,
+) -> None:
     """All other settings refuse "default" as a value, so there it can mean something else."""
     texts = {name for name in SETTABLE if _is_text(name)}
     assert texts == {"ignore-warnings", "proc-title-template"}
@@ -99,7 +101,7 @@ def _is_text(name: str) -> bool:
     return True
 
 
-def test_default_when_the_setting_can_not_change_then_it_is_no_password(
+def test_config_set_requirepass_default_is_rejected(
     client: redis.Redis,
 ) -> None:
     """To answer OK would make somebody believe that the node has one."""
@@ -107,11 +109,11 @@ def test_default_when_the_setting_can_not_change_then_it_is_no_password(
         client.config_set("requirepass", "default")
 
 
-def test_names_that_hold_at_all_nodes_can_change() -> None:
+def test_every_replicated_setting_can_be_changed_with_config_set() -> None:
     assert all(PARAMETERS[name].set is not None for name in FOR_ALL_NODES)
 
 
-def test_config_set_when_one_value_is_wrong_then_the_state_stays(
+def test_config_set_with_one_invalid_value_changes_no_setting(
     node: PromptNode, client: redis.Redis
 ) -> None:
     with pytest.raises(redis.ResponseError, match="between 1 and 4294967295"):
@@ -120,7 +122,7 @@ def test_config_set_when_one_value_is_wrong_then_the_state_stays(
     assert node.store.system_value(SETTINGS) is None
 
 
-def test_setting_that_fails_at_a_node_then_the_log_goes_on(
+def test_setting_that_fails_to_apply_is_logged_and_other_settings_still_apply(
     server: TCPServer,
     client: redis.Redis,
     monkeypatch: pytest.MonkeyPatch,
@@ -139,7 +141,7 @@ def test_setting_that_fails_at_a_node_then_the_log_goes_on(
     assert value(client, "hz") == "50"
 
 
-def test_config_set_when_all_is_so_already_then_the_log_gets_nothing(
+def test_config_set_to_the_current_value_appends_no_log_entry(
     node: PromptNode, client: redis.Redis
 ) -> None:
     """Some libraries set the same whenever they connect."""
@@ -151,7 +153,7 @@ def test_config_set_when_all_is_so_already_then_the_log_gets_nothing(
     assert len(node.entries) == count
 
 
-def test_info_when_config_set_is_not_answered_yet_then_it_waits(
+def test_info_waits_until_a_pending_config_set_is_answered(
     node: PromptNode, server: TCPServer, client: redis.Redis
 ) -> None:
     """ioBroker connects again while it waits for CONFIG SET, and misses a connection that is ready before."""
@@ -180,7 +182,7 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
     wait.assert_called_once()
 
 
-def test_config_set_when_a_member_is_older_then_it_holds_for_this_node(
+def test_config_set_stays_local_while_a_member_runs_an_older_version(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, SETTINGS_LEVEL - 1)
@@ -198,7 +200,7 @@ def test_config_set_when_a_member_is_older_then_it_holds_for_this_node(
         assert value(client, "maxmemory") == "0"
 
 
-def test_events_when_writes_come_together_with_the_setting_then_none_is_missing(
+def test_keyspace_events_fire_for_writes_applied_in_the_batch_that_enables_them(
     node: PromptNode, server: TCPServer
 ) -> None:
     """A node that was behind gets many entries at once, and clients elsewhere know that events are on."""
@@ -219,7 +221,7 @@ def test_events_when_writes_come_together_with_the_setting_then_none_is_missing(
     listener.expect("*3 $7 message $16 __keyspace@0__:a $6 append")
 
 
-def test_value_when_another_version_has_set_it_then_this_node_goes_on_with_its_own(
+def test_node_ignores_replicated_config_values_that_its_version_does_not_know(
     node: PromptNode, client: redis.Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A value was checked at the node that was asked, which may know more, or have known less."""
@@ -236,7 +238,7 @@ def test_value_when_another_version_has_set_it_then_this_node_goes_on_with_its_o
     assert "of-tomorrow has no effect here" in caplog.text
 
 
-def test_flag_when_it_is_overruled_then_the_log_says_once_how_to_undo_that(
+def test_node_warns_once_that_config_set_overrides_a_startup_flag(
     node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise somebody would edit a unit file in vain."""
@@ -255,7 +257,7 @@ def test_flag_when_it_is_overruled_then_the_log_says_once_how_to_undo_that(
     assert caplog.text.count(text) == 1
 
 
-def test_flag_when_its_setting_is_undone_then_the_log_ends_with_that(
+def test_node_logs_that_a_flag_applies_again_after_config_set_is_undone(
     node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node that starts reads old entries again, and warns of settings that were undone since."""
@@ -269,7 +271,7 @@ def test_flag_when_its_setting_is_undone_then_the_log_ends_with_that(
     assert last == "--max-memory has effect again: CONFIG SET maxmemory was undone"
 
 
-def test_status_when_settings_hold_at_all_nodes_then_names_those_that_mean_something(
+def test_status_lists_only_the_replicated_settings_that_have_an_effect(
     client: redis.Redis, server: TCPServer
 ) -> None:
     client.config_set("maxmemory", "2gb", "hz", 20, "loglevel", "warning")
@@ -277,7 +279,9 @@ def test_status_when_settings_hold_at_all_nodes_then_names_those_that_mean_somet
     assert ask(server.socket.getsockname(), "STATUS")["config_set"] == {"maxmemory": "2gb"}
 
 
-def test_rewrite_when_all_is_kept_then_ok(client: redis.Redis) -> None:
+def test_config_rewrite_succeeds_only_if_every_changed_setting_is_persistent(
+    client: redis.Redis,
+) -> None:
     client.config_set("maxmemory", "2gb", "maxclients", 7)
     with pytest.raises(redis.ResponseError, match="maxclients: the new value holds until this"):
         client.config_rewrite()
@@ -287,7 +291,7 @@ def test_rewrite_when_all_is_kept_then_ok(client: redis.Redis) -> None:
     assert client.config_rewrite()
 
 
-def test_maxmemory_when_it_changes_then_caches_follow(
+def test_config_set_maxmemory_resizes_internal_caches(
     node: PromptNode, client: redis.Redis, server: TCPServer
 ) -> None:
     """What they take is part of the limit."""
@@ -302,7 +306,7 @@ def test_maxmemory_when_it_changes_then_caches_follow(
     assert (recent.bytes_max, node.machine._file.cache_bytes) == before
 
 
-def test_limit_when_the_node_has_yet_to_catch_up_then_no_key_goes(
+def test_node_evicts_no_keys_until_it_has_caught_up_with_the_log(
     node: PromptNode, tmp_path: Path
 ) -> None:
     """Its flag may be older than what CONFIG SET has said, which is still to come from the log."""
@@ -319,7 +323,7 @@ def test_limit_when_the_node_has_yet_to_catch_up_then_no_key_goes(
         assert client.dbsize() < 3
 
 
-def test_value_when_it_is_very_long_then_it_is_refused(client: redis.Redis) -> None:
+def test_config_set_rejects_values_over_1024_bytes(client: redis.Redis) -> None:
     """Each node keeps all of them in memory."""
     with pytest.raises(redis.ResponseError, match="a value has 1024 bytes at most"):
         client.config_set("ignore-warnings", "x" * 1025)
@@ -345,7 +349,7 @@ def await_level(trio: Cluster) -> None:
 
 
 @pytest.mark.cluster
-def test_setting_when_a_node_has_answered_then_all_others_show_it(trio: Cluster) -> None:
+def test_acknowledged_config_set_is_visible_on_every_node(trio: Cluster) -> None:
     """Applications set a value at one node and read it at another."""
     await_level(trio)
     clients = clients_of(trio)
@@ -358,7 +362,7 @@ def test_setting_when_a_node_has_answered_then_all_others_show_it(trio: Cluster)
 
 
 @pytest.mark.cluster
-def test_setting_when_it_is_sent_in_a_transaction_then_all_nodes_have_it(
+def test_config_set_inside_multi_reaches_every_node(
     trio: Cluster,
 ) -> None:
     await_level(trio)
@@ -374,7 +378,7 @@ def test_setting_when_it_is_sent_in_a_transaction_then_all_nodes_have_it(
 
 
 @pytest.mark.cluster
-def test_setting_when_secondaries_refuse_clients_then_it_works_there_too(
+def test_config_set_works_on_a_follower_that_redirects_clients(
     refusing_trio: Cluster,
 ) -> None:
     """So it did when each node had settings of its own."""
@@ -388,7 +392,7 @@ def test_setting_when_secondaries_refuse_clients_then_it_works_there_too(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_setting_when_nodes_start_again_or_join_then_it_wins_over_their_flags() -> None:
+def test_config_set_overrides_the_flags_of_restarted_and_new_nodes() -> None:
     """And their logs say so."""
     with Cluster(*STEADY_TIMERS, "--max-memory=1gb") as cluster:
         await_level(cluster)
@@ -410,7 +414,7 @@ def test_setting_when_nodes_start_again_or_join_then_it_wins_over_their_flags() 
 
 
 @pytest.mark.cluster
-def test_config_when_there_is_no_primary_then_get_answers_and_set_says_what_to_do(
+def test_without_a_leader_config_get_works_and_config_set_fails_with_advice(
     trio: Cluster,
 ) -> None:
     """Some libraries send CONFIG GET whenever they connect."""
@@ -438,7 +442,7 @@ def test_config_when_there_is_no_primary_then_get_answers_and_set_says_what_to_d
         ("", "Ex", "*", False),
     ],
 )
-def test_subscriber_when_a_snapshot_is_installed_then_it_stays_unless_it_may_miss_events(
+def test_snapshot_install_disconnects_only_subscribers_that_may_miss_keyspace_events(
     client: redis.Redis,
     server: TCPServer,
     node: PromptNode,

@@ -19,9 +19,7 @@ from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 
 @pytest.mark.parametrize("name", ["SAVE", "BGSAVE", "BGREWRITEAOF", "LASTSAVE"])
-def test_save_when_a_node_uses_no_disk_then_refused(
-    node: PromptNode, tmp_path: Path, name: str
-) -> None:
+def test_in_memory_node_rejects_save_commands(node: PromptNode, tmp_path: Path, name: str) -> None:
     """The error says what saves the data instead."""
     with serving(node, tmp_path, "--in-memory") as server, client_of(server) as client:
         with pytest.raises(redis.ResponseError, match=r"cluster_manager\.py backup"):
@@ -29,7 +27,7 @@ def test_save_when_a_node_uses_no_disk_then_refused(
         assert client.config_get("appendonly") == {"appendonly": "no"}
 
 
-def test_bgrewriteaof_when_nothing_waits_for_the_disk_then_this_does(
+def test_bgrewriteaof_syncs_the_disk_if_fsync_is_off(
     node: PromptNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With ``--fsync no`` only the operating system has the newest writes."""
@@ -40,7 +38,7 @@ def test_bgrewriteaof_when_nothing_waits_for_the_disk_then_this_does(
     assert sync.called
 
 
-def test_secondaries_when_one_is_gone_then_it_is_not_counted(
+def test_info_and_role_list_only_connected_replicas(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """INFO and ROLE are what monitoring of Redis looks at."""
@@ -68,7 +66,7 @@ def test_secondaries_when_one_is_gone_then_it_is_not_counted(
         assert client.execute_command("ROLE")[2] == [["127.0.0.1", "2", "7"]]
 
 
-def test_commands_when_listed_by_category_then_those_of_the_category(server: TCPServer) -> None:
+def test_command_list_filters_by_acl_category(server: TCPServer) -> None:
     """The categories are those of ACL."""
     with client_of(server) as client:
         bitmaps = client.command_list(category="bitmap")
@@ -76,13 +74,13 @@ def test_commands_when_listed_by_category_then_those_of_the_category(server: TCP
         assert {"config|set", "acl|log"} < {*client.command_list(category="admin")}
 
 
-def test_commands_when_listed_then_each_subcommand_has_a_name(server: TCPServer) -> None:
+def test_command_list_includes_subcommands(server: TCPServer) -> None:
     with client_of(server) as client:
         assert {"set", "client", "client|list"} < {*client.command_list()}
         assert client.command_list(pattern="config|re*") == ["config|resetstat", "config|rewrite"]
 
 
-def test_memory_when_it_is_not_about_a_key_then_every_node_answers(
+def test_followers_answer_memory_stats_purge_and_doctor_locally(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It is about the node, so a secondary does not send the client away."""
@@ -98,7 +96,7 @@ def test_memory_when_it_is_not_about_a_key_then_every_node_answers(
         assert client.execute_command("MEMORY DOCTOR")
 
 
-def test_info_when_asked_what_commands_did_then_each_has_its_line(
+def test_info_commandstats_counts_calls_rejections_and_failures_per_command(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Calls that were refused, and calls that failed, are told apart as in Redis."""
@@ -160,7 +158,7 @@ def test_config_resetstat_resets_all_stats_that_redis_does(
         assert service.statistics.commands_rate.per_second == 0
 
 
-def test_command_when_about_keys_of_a_script_then_reports_movable_keys(
+def test_command_reports_movablekeys_for_eval(
     server: TCPServer,
 ) -> None:
     """Where they are depends on the request: clients then send COMMAND GETKEYS."""
@@ -169,7 +167,7 @@ def test_command_when_about_keys_of_a_script_then_reports_movable_keys(
         assert client.command_getkeys("EVAL", "return 1", 1, "k") == ["k"]
 
 
-def test_command_when_asked_about_very_many_then_refused(server: TCPServer) -> None:
+def test_command_info_rejects_too_many_command_names(server: TCPServer) -> None:
     """Each name adds to the reply, however often it is repeated."""
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="may name"):
         client.execute_command("COMMAND INFO", *["get"] * 1000)

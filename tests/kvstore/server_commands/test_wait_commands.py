@@ -38,14 +38,14 @@ from tests.support.processes.older_server import older_program
         ("0 0 x", "timeout is not an integer or out of range"),
     ],
 )
-def test_waitaof_when_an_argument_is_wrong_then_the_error_is_that_of_redis(
+def test_waitaof_rejects_invalid_arguments_with_the_same_errors_as_redis(
     server: TCPServer, arguments: str, error: str
 ) -> None:
     with RespConnection(server.socket.getsockname()) as client:
         assert str(client.ask("WAITAOF", *arguments.split())) == error
 
 
-def test_waitaof_when_the_node_has_no_disk_then_numlocal_is_an_error(tmp_path: Path) -> None:
+def test_waitaof_rejects_numlocal_on_an_in_memory_node(tmp_path: Path) -> None:
     with (
         serving(PromptNode(), tmp_path, "--in-memory") as server,
         RespConnection(server.socket.getsockname()) as client,
@@ -72,7 +72,7 @@ def test_waitaof_at_any_node_counts_the_disks_that_have_the_write(trio: Cluster)
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("release", ["", pytest.param("0.9.0", marks=pytest.mark.exhaustive)])
-def test_wait_at_a_secondary_when_the_primary_has_max_clients_then_all_nodes_count(
+def test_wait_on_a_follower_counts_all_replicas_while_the_leader_is_at_maxclients(
     tmp_path: Path, release: str
 ) -> None:
     """The password keeps other nodes out of the primary's reserved connections."""
@@ -110,7 +110,7 @@ def test_wait_at_a_secondary_when_the_primary_has_max_clients_then_all_nodes_cou
         ("syncs syncs unsynced down", {}, [1, 0]),
     ],
 )
-def test_waitaof_at_a_secondary_without_an_answer_of_the_primary_counts_what_a_commit_proves(
+def test_waitaof_without_the_leaders_answer_counts_only_the_fsyncs_a_commit_implies(
     server: TCPServer,
     node: PromptNode,
     monkeypatch: pytest.MonkeyPatch,
@@ -156,7 +156,7 @@ def test_waitaof_at_a_secondary_without_an_answer_of_the_primary_counts_what_a_c
 
 
 @pytest.mark.cluster
-def test_wait_when_a_node_is_dead_then_it_is_not_counted_for_a_client_without_writes(
+def test_wait_does_not_count_a_dead_replica_even_for_a_client_without_writes(
     trio: Cluster,
 ) -> None:
     dead = trio.secondaries()[0]
@@ -171,7 +171,7 @@ def test_wait_when_a_node_is_dead_then_it_is_not_counted_for_a_client_without_wr
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_waitaof_when_a_node_comes_back_without_fsync_then_it_is_not_counted_any_more(
+def test_waitaof_stops_counting_a_node_restarted_with_fsync_off(
     trio: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary, changed = trio.primary(), trio.secondaries()[0]
@@ -191,7 +191,7 @@ def test_waitaof_when_a_node_comes_back_without_fsync_then_it_is_not_counted_any
 
 
 @pytest.mark.parametrize(("term", "is_counted"), [(0, True), (-1, False)])
-def test_async_write_when_a_failover_may_have_replaced_it_then_no_disk_is_counted(
+def test_waitaof_counts_no_disk_for_an_async_write_that_a_failover_may_have_lost(
     server: TCPServer,
     node: PromptNode,
     monkeypatch: pytest.MonkeyPatch,
@@ -258,7 +258,7 @@ def test_wait_after_failovers_confirms_only_if_every_write_has_survived() -> Non
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_wait_on_a_new_connection_covers_the_writes_of_the_old_one() -> None:
+def test_wait_on_a_resumed_connection_covers_the_writes_of_the_old_connection() -> None:
     with testing.Cluster(3, args=["--replication=async"]) as cluster, ExitStack() as stack:
         primary = cluster.primary()
         old, resumed, moved, restored = wires = [Wire(primary.port) for _ in range(4)]

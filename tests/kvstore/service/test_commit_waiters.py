@@ -33,7 +33,7 @@ def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.Monk
         "FOLLOW k",
     ],
 )
-def test_client_that_waits_subscribes_its_node_until_it_leaves(
+def test_node_requests_commit_notifications_while_a_client_waits_for_changes(
     server: TCPServer, clock: SteppedClock, expect_commits: Mock, request_line: str
 ) -> None:
     def is_renewed() -> bool:
@@ -62,7 +62,7 @@ def test_client_that_waits_subscribes_its_node_until_it_leaves(
         ("", "PSUBSCRIBE *"),
     ],
 )
-def test_client_that_waits_for_nothing_in_the_log_leaves_its_node_the_batches(
+def test_node_requests_no_commit_notifications_for_plain_pubsub_or_monitor(
     server: TCPServer, clock: SteppedClock, expect_commits: Mock, events: str, request_line: str
 ) -> None:
     server.service.feeds.set_keyspace_events(events)

@@ -56,7 +56,7 @@ def run_cron(
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
 @pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
 @pytest.mark.slow
-def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
+def test_expiry_and_eviction_stop_after_one_batch_only_if_clients_are_active(
     node: PromptNode,
     server: TCPServer,
     client: redis.Redis,
@@ -78,7 +78,7 @@ def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
     assert counts == [batch_keys] * (KEYS // batch_keys if clients == "none" else 1)
 
 
-def test_batch_of_expired_keys_has_the_share_of_background_work(
+def test_expiry_batch_size_scales_with_the_background_work_budget(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     make_backlog("expiry", client, clock)
@@ -91,7 +91,7 @@ def test_batch_of_expired_keys_has_the_share_of_background_work(
         assert run_cron(node, server, meanwhile) == [share * EXPIRY_BACKLOG_KEYS_MAX]
 
 
-def test_write_when_the_limit_was_lowered_then_evicts_only_for_what_writes_have_added(
+def test_write_after_lowering_maxmemory_evicts_only_as_much_as_it_adds(
     node: PromptNode, client: redis.Redis, clock: SteppedClock
 ) -> None:
     make_backlog("eviction", client, clock)
@@ -104,7 +104,7 @@ def test_write_when_the_limit_was_lowered_then_evicts_only_for_what_writes_have_
     assert KEYS - 20 <= len(node.store) <= KEYS + 2
 
 
-def test_overflow_of_forwarded_writes_is_evicted_although_clients_wait(
+def test_eviction_keeps_up_with_forwarded_writes_while_clients_are_active(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     """Otherwise they would outrun eviction, and a cache would refuse writes."""
@@ -135,7 +135,7 @@ def test_databases_share_one_batch_of_expired_keys(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_new_primary", [False, True])
-def test_batch_of_expired_keys_grows_with_the_ttls_that_were_set_since_the_last_one(
+def test_expiry_batch_grows_with_the_number_of_newly_set_ttls(
     node: PromptNode,
     server: TCPServer,
     client: redis.Redis,

@@ -36,7 +36,7 @@ from raft.transport.sockets import listen
         ('host = "0.0.0.0"\nport = 7003\njoin = ["127.0.0.1:7033"]', "none of 127.0.0.1:7033 is"),
     ],
 )
-def test_check_names_the_setting_and_creates_nothing(
+def test_check_config_names_the_invalid_setting_and_creates_no_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, message: str
 ) -> None:
     (path := tmp_path / "node.toml").write_text(text)
@@ -117,13 +117,15 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("open.conf", 0, "these nopass users: jobs"),
     ],
 )
-def test_check_has_the_errors_and_warnings_of_a_start(check, flags, status, message) -> None:
+def test_check_config_reports_the_same_errors_and_warnings_as_startup(
+    check, flags, status, message
+) -> None:
     found, output = check(flags)
 
     assert (found, message in output) == (status, True), output
 
 
-def test_check_names_all_mistakes_at_once(check) -> None:
+def test_check_config_reports_all_mistakes_at_once(check) -> None:
     Path("typos.conf").write_text('bind 127.0.0.1\nmaxmemory 4096\nrename-command FLUSHAL ""')
 
     status, output = check("typos.conf")
@@ -133,7 +135,9 @@ def test_check_names_all_mistakes_at_once(check) -> None:
 
 
 @pytest.mark.parametrize("is_own_ca", [True, False])
-def test_check_fails_for_a_certificate_that_other_nodes_refuse(check, is_own_ca: bool) -> None:
+def test_check_config_fails_for_a_certificate_that_peers_would_reject(
+    check, is_own_ca: bool
+) -> None:
     issuer = trustme.CA()
     issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path("node.pem")
     (issuer if is_own_ca else trustme.CA()).cert_pem.write_to_path("ca.pem")
@@ -143,13 +147,13 @@ def test_check_fails_for_a_certificate_that_other_nodes_refuse(check, is_own_ca:
     assert (status, "refuse this node's" in output) == ((0, False) if is_own_ca else (2, True))
 
 
-def test_port_is_checked_before_the_files_of_redis(check) -> None:
+def test_check_config_reports_a_busy_port_before_a_damaged_rdb_file(check) -> None:
     [port] = find_free_ports(1)
     with listen("127.0.0.1", port):
         assert "the port is in use" in check(f"damaged.conf --port {port}")[1]
 
 
-def test_check_hashes_neither_a_dump_nor_a_backup(check, monkeypatch) -> None:
+def test_check_config_does_not_hash_rdb_or_backup_files(check, monkeypatch) -> None:
     monkeypatch.delattr(hashlib, "file_digest")
 
     assert check("large.conf --data-dir new --join 127.0.0.1:1")[0] == 0
@@ -157,7 +161,9 @@ def test_check_hashes_neither_a_dump_nor_a_backup(check, monkeypatch) -> None:
 
 
 @pytest.mark.cluster
-def test_running_node_tells_whether_the_preferred_primary_is_a_member(tmp_path: Path) -> None:
+def test_check_config_on_a_running_node_rejects_an_unknown_preferred_primary(
+    tmp_path: Path,
+) -> None:
     manager = ClusterManager(2, None, tmp_path)
     manager.start()
     try:
@@ -169,13 +175,13 @@ def test_running_node_tells_whether_the_preferred_primary_is_a_member(tmp_path: 
     assert statuses == [0, 2]
 
 
-def test_nopass_user_when_only_this_host_can_connect_then_no_warning(check) -> None:
+def test_check_config_does_not_warn_of_nopass_users_on_loopback(check) -> None:
     status, output = check("open.conf --bind 127.0.0.1")
 
     assert (status, "nopass" in output) == (0, False)
 
 
-def test_port_in_use_passes_only_if_the_node_itself_has_it(check) -> None:
+def test_check_config_accepts_a_busy_port_only_if_the_node_itself_holds_it(check) -> None:
     [port] = find_free_ports(1)
     with listen("127.0.0.1", port):
         assert "the port is in use" in check(f"--port {port}")[1]

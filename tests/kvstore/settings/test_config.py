@@ -50,7 +50,7 @@ def toml(tmp_path: Path) -> Callable[[str], str]:
 # ---- Defaults ------------------------------------------------------------------------------------
 
 
-def test_defaults_when_nothing_is_given_then_are_those_of_the_quick_start():
+def test_default_settings_match_the_quick_start_guide():
     """The first node of the quick start needs no flag but --primary."""
     node = settings()
 
@@ -60,7 +60,7 @@ def test_defaults_when_nothing_is_given_then_are_those_of_the_quick_start():
     assert node.join == (("127.0.0.1", 6380), ("127.0.0.1", 6381))
 
 
-def test_derived_defaults_when_their_source_changes_then_follow_it():
+def test_default_peer_port_and_data_dir_follow_the_port_and_node_id():
     """The peer port follows the port, the directory the name, the advertised host the host."""
     node = settings("--node-id", "b", "--port", "7000", "--host", "10.0.0.2")
 
@@ -70,7 +70,7 @@ def test_derived_defaults_when_their_source_changes_then_follow_it():
     assert node.join == (("10.0.0.2", 6379), ("10.0.0.2", 6380), ("10.0.0.2", 6381))
 
 
-def test_join_when_its_own_address_is_named_then_leaves_it_out():
+def test_join_list_drops_duplicates_and_the_nodes_own_address():
     """Every node may get the same list. An address that occurs twice is asked once."""
     node = settings(
         "--port=6380", "--join", "127.0.0.1:6379, 127.0.0.1:6380,[::1]:1,127.0.0.1:6379"
@@ -79,7 +79,7 @@ def test_join_when_its_own_address_is_named_then_leaves_it_out():
     assert node.join == (("127.0.0.1", 6379), ("::1", 1))
 
 
-def test_ports_when_they_are_mapped_then_the_reachable_ones_are_advertised():
+def test_join_list_recognizes_the_node_by_its_advertised_port():
     """A node's own entry in --join is the address that others use."""
     node = settings(
         "--port",
@@ -99,7 +99,7 @@ def test_ports_when_they_are_mapped_then_the_reachable_ones_are_advertised():
     assert node.join == (("10.0.0.2", 7001),)
 
 
-def test_bootstrap_expect_when_given_then_one_command_line_does_for_all_nodes():
+def test_node_with_bootstrap_expect_derives_its_address_and_name_from_the_join_list():
     """A node finds out by itself which of the addresses is its own, and takes its name from it."""
     node = settings(
         "--host",
@@ -146,7 +146,7 @@ def ways(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
         ("[fd00::1]:6379", "fd00::9", "::", "fd00--9-6379"),
     ],
 )
-def test_learner_when_it_joins_other_machines_then_finds_its_own_address(
+def test_learner_joining_remote_hosts_detects_its_own_address(
     ways: dict[str, str], join: str, host: str, listens_on: str, name: str
 ):
     """One command does on every machine. The address may change, and the data is found all the same."""
@@ -166,7 +166,7 @@ def test_learner_when_it_joins_other_machines_then_finds_its_own_address(
         ("--join=10.0.0.1:6379",),
     ],
 )
-def test_learner_when_all_is_on_one_machine_or_it_has_a_host_then_needs_no_address(
+def test_address_detection_is_skipped_for_voters_local_clusters_and_an_explicit_host(
     ways: dict[str, str], flags: tuple[str, ...]
 ):
     """So it was before learners found their address."""
@@ -179,7 +179,7 @@ def test_learner_when_all_is_on_one_machine_or_it_has_a_host_then_needs_no_addre
 
 
 @pytest.mark.parametrize("first", ["10.0.0.2:1", "127.0.0.1:6380"])
-def test_learner_when_there_is_no_route_to_the_cluster_yet_then_may_start_again(
+def test_learner_without_a_route_to_the_cluster_fails_with_a_retryable_error(
     ways: dict[str, str], first: str
 ):
     """So it is while a machine boots. Its own voter is there already, and says nothing about the others."""
@@ -187,7 +187,7 @@ def test_learner_when_there_is_no_route_to_the_cluster_yet_then_may_start_again(
         settings("--learner", f"--join={first},10.0.0.3:1")
 
 
-def test_learner_when_it_has_a_name_then_keeps_it(ways: dict[str, str]):
+def test_learner_keeps_an_explicit_node_id(ways: dict[str, str]):
     node = settings("--learner", "--join=10.0.0.1:6379", "--node-id=app")
 
     assert (node.node_id, node.data_dir) == ("app", Path("data/app"))
@@ -202,7 +202,9 @@ def test_learner_when_it_has_a_name_then_keeps_it(ways: dict[str, str]):
         ("127.0.0.1:1", False),
     ],
 )
-def test_advertised_host_when_join_does_not_tell_it_then_it_is_asked_for(join: str, may_come: bool):
+def test_wildcard_host_needs_advertise_host_if_the_join_list_does_not_identify_the_node(
+    join: str, may_come: bool
+):
     """That is so if none of the addresses is this machine's (yet), or several, or none at this port."""
     with pytest.raises(ConfigError, match="--advertise-host") as caught:
         settings("--host", "0.0.0.0", "--join", join)
@@ -210,25 +212,25 @@ def test_advertised_host_when_join_does_not_tell_it_then_it_is_asked_for(join: s
     assert isinstance(caught.value, OwnAddressUnknownError) == may_come
 
 
-def test_table_when_a_row_names_what_applies_it_then_the_service_has_that():
+def test_apply_method_of_every_setting_exists_on_the_service():
     assert [row.name for row in ROWS if row.apply and not hasattr(Service, row.apply)] == []
 
 
-def test_table_when_config_get_shows_a_default_then_config_set_would_read_the_same():
+def test_every_default_round_trips_through_config_get_and_config_set():
     for row in (row for row in ROWS if row.redis and row.default):
         value = getattr(settings(), row.field)
 
         assert row.parse(str(row.type.from_redis(row.type.show(value).encode()))) == value
 
 
-def test_table_when_a_default_is_typed_out_then_means_the_same():
+def test_passing_a_flags_documented_default_changes_nothing():
     """The defaults that --help shows can be typed as values."""
     for row in SETTINGS:
         if row.default and row.metavar:
             assert settings(row.flag, row.default) == settings()
 
 
-def test_help_when_asked_then_shows_every_flag_and_its_default(capsys):
+def test_help_shows_every_flag_with_its_default(capsys):
     """--help has each flag with its default, and commands to copy."""
     with pytest.raises(SystemExit) as caught:
         settings("--help")
@@ -244,7 +246,7 @@ def test_help_when_asked_then_shows_every_flag_and_its_default(capsys):
 # ---- Sources -------------------------------------------------------------------------------------
 
 
-def test_sources_when_all_name_a_setting_then_flag_beats_environment_beats_file(toml):
+def test_flags_override_the_environment_which_overrides_the_config_file(toml):
     """The order is: defaults, file, environment, command line. Later ones win."""
     file = toml('port = 1001\nmax-clients = 11\nmax_memory = "1mb"\n')
 
@@ -253,7 +255,7 @@ def test_sources_when_all_name_a_setting_then_flag_beats_environment_beats_file(
     assert (node.port, node.max_clients, node.memory_bytes_max) == (3001, 22, 1024**2)
 
 
-def test_file_when_it_names_every_type_then_reads_them(toml):
+def test_config_file_accepts_toml_booleans_numbers_strings_and_lists(toml):
     """The file uses TOML's own types. Names may have dashes or underscores."""
     node = settings(
         toml(
@@ -268,7 +270,7 @@ def test_file_when_it_names_every_type_then_reads_them(toml):
     assert (node.request_bytes_max, node.log_format) == (2048, "json")
 
 
-def test_file_when_an_editor_on_windows_has_saved_it_then_is_read_or_says_how_to_save_it(
+def test_config_file_must_be_utf8_but_may_have_a_bom_and_crlf(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "kv.toml"
@@ -279,7 +281,7 @@ def test_file_when_an_editor_on_windows_has_saved_it_then_is_read_or_says_how_to
         assert "save it as UTF-8" in refusal(f"--config={path}")
 
 
-def test_file_when_the_environment_names_it_then_is_read(toml):
+def test_kv_config_variable_selects_the_config_file(toml):
     """KV_CONFIG names the file, as --config does."""
     path = toml("port = 1001").partition("=")[2]
 
@@ -287,7 +289,9 @@ def test_file_when_the_environment_names_it_then_is_read(toml):
     assert settings(KV_CONFIG=path).config == Path(path)
 
 
-def test_origins_when_settings_are_given_then_say_where(toml: Callable[[str], str]) -> None:
+def test_settings_record_which_flag_variable_or_file_they_came_from(
+    toml: Callable[[str], str],
+) -> None:
     """A node that can't follow a setting names its source."""
     file = toml('max-memory = "1gb"\nport = 7000')
     found = settings(file, "--port=7001", KV_MAX_MEMORY_POLICY="allkeys-lru").origins
@@ -297,7 +301,7 @@ def test_origins_when_settings_are_given_then_say_where(toml: Callable[[str], st
     assert "databases" not in found
 
 
-def test_environment_when_a_variable_is_empty_then_counts_as_unset():
+def test_empty_environment_variable_counts_as_unset():
     """Container tools pass on variables that nobody has set."""
     assert settings(KV_PORT="", KV_PRIMARY="yes") == settings("--primary")
 
@@ -323,7 +327,7 @@ def test_environment_when_a_variable_is_empty_then_counts_as_unset():
         ("port = 70000", "port: expected a port from 1 to 65535, not '70000'"),
     ],
 )
-def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, expected):
+def test_config_file_error_names_the_file_the_key_and_the_fix(toml, text, expected):
     """An error names the file, the key and what would be right."""
     message = refusal(toml(text))
 
@@ -358,7 +362,7 @@ def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, expect
     ],
 )
 @pytest.mark.parametrize("end", ["", "\r\n"])
-def test_file_when_it_is_not_toml_then_names_line_cause_and_remedy(toml, line, cause, remedy, end):
+def test_toml_syntax_error_names_the_line_the_cause_and_the_fix(toml, line, cause, remedy, end):
     message = refusal(toml(f"# \u201cfine\u201d\u00a0here\n{line}{end}"))
 
     assert "line 2" in message
@@ -369,11 +373,11 @@ def test_file_when_it_is_not_toml_then_names_line_cause_and_remedy(toml, line, c
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_file_when_any_value_lacks_quotes_then_is_explained(toml, setting):
+def test_unquoted_toml_value_is_explained_for_every_setting(toml, setting):
     assert "line 1: without quotes" in refusal(toml(f"{setting.name} = ?"))
 
 
-def test_file_when_the_cause_is_not_known_then_has_the_parsers_message(toml):
+def test_unrecognized_toml_error_shows_the_parsers_message(toml):
     assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"\n'))
 
 
@@ -413,12 +417,12 @@ def test_file_when_the_cause_is_not_known_then_has_the_parsers_message(toml):
         (["--max-request-bytes", "65mb"], "is not from 1024 to 67108864"),
     ],
 )
-def test_command_line_when_it_is_wrong_then_names_flag_value_and_remedy(argv, message):
+def test_command_line_error_names_the_flag_the_value_and_the_fix(argv, message):
     """An error names the flag, the value and what would be right. Flags can't be abbreviated."""
     assert message in refusal(*argv)
 
 
-def test_environment_when_kubernetes_describes_a_service_then_it_is_no_setting():
+def test_kubernetes_service_variables_are_not_taken_as_settings():
     """For a service called kv Kubernetes sets KV_PORT, and for one called kv-peer KV_PEER_PORT."""
     environ = {
         "KV_PORT": "tcp://10.0.0.1:80",
@@ -430,14 +434,14 @@ def test_environment_when_kubernetes_describes_a_service_then_it_is_no_setting()
     assert kubernetes_service_variables(environ) == ["KV_PORT", "KV_PEER_PORT"]
 
 
-def test_environment_when_a_value_is_wrong_then_names_the_variable():
+def test_error_for_an_invalid_environment_value_names_the_variable():
     """Nobody remembers what is in the environment."""
     output = refusal(KV_PORT="abc")
 
     assert output == "KV_PORT: expected a port from 1 to 65535, not 'abc'"
 
 
-def test_relations_when_just_met_then_are_accepted():
+def test_interdependent_settings_are_accepted_at_their_exact_limits():
     """The limits themselves are allowed."""
     node = settings("--heartbeat-interval=2.5", "--election-timeout=5-5", "--port=55535")
 
@@ -446,7 +450,7 @@ def test_relations_when_just_met_then_are_accepted():
     assert settings("--host=0.0.0.0", "--advertise-host=db1").advertise_host == "db1"
 
 
-def test_timers_when_left_alone_then_a_silent_primary_is_replaced_after_5_to_8_s():
+def test_default_heartbeat_is_2_s_and_election_timeout_5_to_8_s():
     """Promise G7, in the core's ticks. ``tests/raft/core/test_paper_rules.py`` shows that it then starts an election."""
     config = node_config(settings()).in_ticks()
 
@@ -458,13 +462,13 @@ def test_timers_when_left_alone_then_a_silent_primary_is_replaced_after_5_to_8_s
 
 
 @pytest.mark.parametrize("text", ["67108864", "64MiB", "64mb", "64m", "65536 kB", "67108864b"])
-def test_size_when_written_in_any_unit_then_is_the_same(text):
+def test_size_parser_treats_all_units_as_binary(text):
     """Every unit is binary: 64mb and 64MiB are both 67108864."""
     assert parse_size(text) == 64 * 1024**2
 
 
 @pytest.mark.parametrize("text", ["", "-1", "1.5g", "mb", "64 MiBs", "0x10", "1e6", "\u0661"])
-def test_size_when_it_is_none_then_is_refused(text):
+def test_size_parser_rejects_fractions_signs_and_unknown_units(text):
     """Fractions, signs and unknown units are errors, not guesses."""
     with pytest.raises(ValueError, match="expected a size"):
         parse_size(text)
@@ -472,7 +476,7 @@ def test_size_when_it_is_none_then_is_refused(text):
 
 @pytest.mark.proof
 @given(st.sampled_from([row for row in SETTINGS if row.metavar]), st.text(max_size=30))
-def test_any_text_when_given_as_a_value_then_is_accepted_or_refused_with_the_flag(row, text):
+def test_any_flag_value_is_accepted_or_rejected_with_an_error_naming_the_flag(row, text):
     """Whatever is typed, the parser raises nothing but ConfigError."""
     try:
         settings(f"{row.flag}={text}")
@@ -480,7 +484,7 @@ def test_any_text_when_given_as_a_value_then_is_accepted_or_refused_with_the_fla
         assert row.flag in str(error)
 
 
-def test_address_when_ipv6_then_needs_brackets():
+def test_ipv6_address_with_a_port_needs_brackets():
     """``[::1]:6379`` is an address; ``::1:6379`` could be two."""
     assert Address.parse("[::1]:6379") == ("::1", 6379)
     assert str(Address("::1", 6379)) == "[::1]:6379"
@@ -502,14 +506,14 @@ def test_address_when_ipv6_then_needs_brackets():
         (["--access-optional=", "--http-port=1"], ["--http-port=1"]),
     ],
 )
-def test_merged_flags_when_some_are_given_then_the_others_stay(given, merged):
+def test_merging_new_flags_keeps_the_other_existing_flags(given, merged):
     """A password must not go because somebody wants another port."""
     assert sorted(merged_flags(["--http-port", "8379", "--access-optional"], given)) == sorted(
         merged
     )
 
 
-def test_merged_flags_when_a_path_is_relative_then_it_becomes_absolute(tmp_path, monkeypatch):
+def test_merging_flags_makes_relative_paths_absolute(tmp_path, monkeypatch):
     """The flags are used again in other directories."""
     monkeypatch.chdir(tmp_path)
 
@@ -522,12 +526,12 @@ def test_merged_flags_when_a_path_is_relative_then_it_becomes_absolute(tmp_path,
     }
 
 
-def test_merged_flags_when_one_is_unknown_then_it_is_refused():
+def test_merging_flags_rejects_an_unknown_flag():
     with pytest.raises(ConfigError, match="did you mean '--http-port'"):
         merged_flags([], ["--htp-port="])
 
 
-def test_files_when_the_certificate_is_broken_then_the_error_names_it(tmp_path: Path) -> None:
+def test_error_for_a_broken_tls_certificate_names_the_file(tmp_path: Path) -> None:
     """The manager reports it like any wrong flag, before it starts a node."""
     files = make_certificates(tmp_path)
     flags = [f"--tls-cert={files.certificate}", f"--tls-key={files.key}"]
@@ -549,14 +553,14 @@ def test_files_when_the_certificate_is_broken_then_the_error_names_it(tmp_path: 
         (["--backup-every", "6h", "--backup-log", "no"], 0.0),
     ],
 )
-def test_backup_log_when_backups_are_made_to_a_disk_then_it_is_kept(
+def test_log_is_retained_between_scheduled_backups_unless_disabled_or_in_memory(
     flags: list[str], seconds: float | None
 ) -> None:
     """None: as long as the backups, if there is free disk space."""
     assert parse_settings(flags, {}).backup_log_s == seconds
 
 
-def test_in_memory_when_the_system_has_no_memory_file_system_then_says_so(
+def test_in_memory_flag_is_rejected_without_a_memory_file_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """macOS has none."""
@@ -567,7 +571,7 @@ def test_in_memory_when_the_system_has_no_memory_file_system_then_says_so(
         check_files(settings)
 
 
-def test_failover_settings_reach_raft() -> None:
+def test_failover_settings_are_passed_to_the_raft_config() -> None:
     usual = node_config(settings())
     given = node_config(settings("--early-failover=no", KV_PREFERRED_PRIMARY="node2"))
 

@@ -42,7 +42,7 @@ def run(command, **environ):
     return parse_settings([*IMAGE, *command.split()], environ)
 
 
-def test_redis_server_of_the_image_is_the_entry_point():
+def test_redis_server_in_the_docker_image_runs_the_entrypoint():
     assert f"exec {' '.join(ENTRYPOINT)} redis-server $@" in DOCKERFILE.replace('"', "")
 
 
@@ -61,7 +61,7 @@ def test_redis_server_of_the_image_is_the_entry_point():
         ("--requirepass s3cret", {"REDIS_PASSWORD": "s3cret", "ALLOW_EMPTY_PASSWORD": "no"}),
     ],
 )
-def test_command_of_a_redis_user_gives_one_node_on_every_address(command, environ):
+def test_redis_style_container_command_configures_a_single_node_on_all_interfaces(command, environ):
     Path("redis.conf").write_text("requirepass s3cret\ndir ./\n")
 
     settings = run(command, **environ)
@@ -72,19 +72,19 @@ def test_command_of_a_redis_user_gives_one_node_on_every_address(command, enviro
 
 
 @pytest.mark.parametrize("command", ["", "redis-server", "--appendonly yes", "--requirepass="])
-def test_no_password_is_refused_with_both_cures(command):
+def test_container_refuses_to_start_without_a_password(command):
     with pytest.raises(ConfigError) as caught:
         run(command, REDIS_PASSWORD="")
 
     assert str(caught.value) == NO_PASSWORD
 
 
-def test_no_password_when_the_user_says_so_then_anybody_may_connect():
+def test_container_allows_no_password_after_an_explicit_opt_out():
     assert not run("", ALLOW_EMPTY_PASSWORD="yes").redis.is_protected
     assert not run("--protected-mode no").redis.is_protected
 
 
-def test_file_when_docker_has_made_a_directory_for_it_then_counts_as_empty():
+def test_container_treats_a_directory_mounted_as_redis_conf_as_an_empty_file():
     Path("redis.conf").mkdir()
 
     settings = run("redis-server redis.conf --requirepass s3cret")
@@ -93,7 +93,7 @@ def test_file_when_docker_has_made_a_directory_for_it_then_counts_as_empty():
     assert "is a directory" in settings.redis.warnings[0]
 
 
-def test_loopback_needs_no_password_but_gets_a_warning():
+def test_container_bound_to_loopback_needs_no_password_but_warns():
     (warning,) = run("--bind 127.0.0.1 -::1").redis.warnings
 
     assert "no published port" in warning
@@ -109,13 +109,13 @@ def test_loopback_needs_no_password_but_gets_a_warning():
         ("", {"KV_ADVERTISE_HOST": "kv", "KV_PRIMARY": "yes"}),
     ],
 )
-def test_flags_of_earlier_images_keep_their_meaning(command, environ):
+def test_flags_of_earlier_docker_images_keep_their_meaning(command, environ):
     Path("kv.toml").write_text('advertise-host = "kv"\ndata-dir = "elsewhere"')
 
     assert run(command, **environ) == parse_settings([*IMAGE[:-1], *command.split()], environ)
 
 
-def test_password_variable_protects_a_member_too():
+def test_redis_password_variable_also_applies_to_a_cluster_member():
     assert run(MEMBER, REDIS_PASSWORD="s3cret").redis.password == "s3cret"
 
 
@@ -135,14 +135,14 @@ def test_password_variable_protects_a_member_too():
         (MEMBER, "REDIS_ACLFILE", "users.acl"),
     ],
 )
-def test_variable_when_it_cannot_be_honored_then_is_refused(command, name, value):
+def test_container_rejects_redis_variables_that_it_cannot_honor(command, name, value):
     with pytest.raises(ConfigError, match=name) as caught:
         run(command, **{name: value})
 
     assert "s3cret" not in str(caught.value)
 
 
-def test_bitnamis_variables_become_directives_which_the_command_overrides():
+def test_bitnami_variables_become_settings_that_the_command_line_overrides():
     Path("port").write_text("7001\n")
     settings = run(
         "/opt/bitnami/scripts/redis/run.sh --save 5 5",
@@ -175,7 +175,7 @@ def test_bitnamis_variables_turn_on_tls():
     )
 
 
-def test_bitnamis_variable_when_it_has_no_effect_then_gets_a_warning():
+def test_container_warns_of_bitnami_variables_that_have_no_effect():
     settings = run(MEMBER, REDIS_PORT_NUMBER="7001", REDIS_REPLICATION_MODE="slave")
 
     assert settings.port == 6379
@@ -186,7 +186,7 @@ def test_bitnamis_variable_when_it_has_no_effect_then_gets_a_warning():
 
 
 @pytest.mark.parametrize(("name", "port"), [("redis.conf", 6379), ("overrides.conf", 7001)])
-def test_bitnamis_mounted_file_replaces_or_overrides_the_variables(name, port):
+def test_mounted_bitnami_config_file_replaces_or_extends_the_variables(name, port):
     (mounted := Path("opt/bitnami/redis/mounted-etc")).mkdir(parents=True)
     (mounted / name).write_text("maxmemory 1gb\n")
 
@@ -231,7 +231,7 @@ def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monk
         (("named/identity.json", "own/dump.rdb"), "named", "does not load Redis' files"),
     ],
 )
-def test_data_dir_variable_never_hides_the_data_in_silence(tmp_path, files, used, warning):
+def test_redis_data_dir_variable_never_silently_hides_existing_data(tmp_path, files, used, warning):
     for each in files:
         Path(each).parent.mkdir(parents=True, exist_ok=True)
         Path(each).touch()
@@ -243,7 +243,7 @@ def test_data_dir_variable_never_hides_the_data_in_silence(tmp_path, files, used
     assert [warning in each for each in settings.redis.warnings] == [True] * bool(warning)
 
 
-def test_bitnamis_file_when_it_has_a_refused_line_then_stops_only_a_new_node(tmp_path):
+def test_unsupported_line_in_bitnami_overrides_stops_only_a_node_without_data(tmp_path):
     Path("overrides.conf").write_text("rename-command CONFIG other\nmaxmemory 1gb\n")
     argv = [f"--data-dir={tmp_path}", *IMAGE[1:]]
     environ = {"REDIS_PASSWORD": "s3cret", "REDIS_OVERRIDES_FILE": "overrides.conf"}
@@ -257,7 +257,7 @@ def test_bitnamis_file_when_it_has_a_refused_line_then_stops_only_a_new_node(tmp
     assert "line 1" in settings.redis.warnings[0]
 
 
-def test_daemonize_when_it_would_end_the_container_then_gets_a_warning(monkeypatch):
+def test_container_ignores_daemonize_with_a_warning(monkeypatch):
     monkeypatch.setattr(os, "getppid", lambda: 1)
 
     settings = run("--daemonize yes --requirepass s3cret")
@@ -266,7 +266,7 @@ def test_daemonize_when_it_would_end_the_container_then_gets_a_warning(monkeypat
     assert "end the container" in settings.redis.warnings[0]
 
 
-def test_secret_when_its_directory_is_closed_then_the_error_names_that(monkeypatch):
+def test_error_for_an_unreadable_secret_names_the_inaccessible_directory(monkeypatch):
     monkeypatch.setattr(os, "access", lambda path, _: not path.is_relative_to("/etc/kv-store"))
 
     why = why_unreadable(Path("/etc/kv-store/a/password"), PermissionError(13, "Permission denied"))
@@ -275,14 +275,14 @@ def test_secret_when_its_directory_is_closed_then_the_error_names_that(monkeypat
 
 
 @pytest.mark.slow
-def test_other_program_is_run_in_place_of_the_server():
+def test_container_entrypoint_runs_another_given_program_instead_of_the_server():
     command = [sys.executable, ROOT / "kv_store_server.py", *IMAGE, "sh", "-c", "exit 7"]
 
     assert subprocess.run(command, check=False).returncode == 7
 
 
 @pytest.mark.cluster
-def test_node_when_it_is_started_as_redis_then_serves_with_those_settings(tmp_path):
+def test_node_started_as_redis_server_serves_with_the_settings_of_redis_conf(tmp_path):
     (port,) = find_free_ports(1)
     Path("redis.conf").write_text(
         f"bind 127.0.0.1\nport {port}\ndir {tmp_path}\nhz 10\ntimeout 300\n"

@@ -104,7 +104,7 @@ def run(reader: str, text: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("text", "meaning", "released", "added"), TABLE)
-def test_each_reader_takes_what_it_took_with_the_same_meaning(
+def test_every_tool_still_parses_the_endpoint_lists_that_0_9_0_accepted(
     monkeypatch, capsys, caplog, text, meaning, released, added
 ):
     monkeypatch.setenv("KV_ENDPOINTS", text)
@@ -129,7 +129,7 @@ def test_each_reader_takes_what_it_took_with_the_same_meaning(
 @pytest.mark.parametrize("reader", "TCHV")
 @pytest.mark.parametrize("scheme", ["redis", "rediss"])
 @pytest.mark.parametrize("names", ["", "CA", "CA CERT", "CA CERT KEY", "CA KEY", "CERT KEY", "KEY"])
-def test_only_the_authority_or_a_url_turns_tls_on(monkeypatch, reader, scheme, names):
+def test_only_a_ca_variable_or_a_rediss_url_enables_client_tls(monkeypatch, reader, scheme, names):
     monkeypatch.setenv("KV_ENDPOINTS", f"{scheme}://a:1")
     for name in ("CA", "CERT", "KEY"):
         monkeypatch.setenv(f"KV_TLS_{name}", name * (name in names))
@@ -140,7 +140,7 @@ def test_only_the_authority_or_a_url_turns_tls_on(monkeypatch, reader, scheme, n
     assert bool(caught.value.args[1]) == ("CA" in names or scheme == "rediss")
 
 
-def test_proxy_flag_wins_over_its_variable_and_a_certificate_flag_turns_tls_on(monkeypatch):
+def test_proxy_tls_cert_flag_overrides_the_environment_variable(monkeypatch):
     monkeypatch.setenv("KV_TLS_CERT", "other")
     monkeypatch.setenv("KV_TLS_KEY", "key")
 
@@ -150,7 +150,7 @@ def test_proxy_flag_wins_over_its_variable_and_a_certificate_flag_turns_tls_on(m
     assert caught.value.args[1] == proxy.TlsFiles(None, Path("cert"), Path("key"))
 
 
-def test_proxy_says_what_it_ignores(monkeypatch, caplog):
+def test_proxy_warns_that_it_ignores_the_database_in_an_endpoint_url(monkeypatch, caplog):
     monkeypatch.setenv("KV_ENDPOINTS", "redis://a/3")
 
     with pytest.raises(Captured):

@@ -27,7 +27,7 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
-def test_clients_allowed_when_the_system_can_give_more_files_then_they_are_taken(
+def test_node_raises_its_open_file_limit_to_fit_maxclients(
     limits: list[int],
 ) -> None:
     """And when it can't, the answer is how many clients there may be."""
@@ -39,7 +39,7 @@ def test_clients_allowed_when_the_system_can_give_more_files_then_they_are_taken
     assert limits == [1000, 1000]
 
 
-def test_clients_allowed_when_the_system_refuses_so_many_files_then_asks_for_fewer(
+def test_node_settles_for_a_lower_open_file_limit_if_the_os_refuses(
     limits: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some versions of macOS begin with 256, and raise that to 10,240 at most."""
@@ -57,14 +57,14 @@ def test_clients_allowed_when_the_system_refuses_so_many_files_then_asks_for_few
     assert limits == [10_240, 1 << 20]
 
 
-def test_clients_allowed_when_the_limit_has_no_end_then_all(limits: list[int]) -> None:
+def test_unlimited_open_files_leave_maxclients_unchanged(limits: list[int]) -> None:
     limits[:] = [resource.RLIM_INFINITY, resource.RLIM_INFINITY]
 
     assert fd_limit.fit_clients_to_fd_limit(10_000) == 10_000
     assert not fd_limit.is_reserved_fd(10_000)
 
 
-def test_config_set_maxclients_when_there_are_not_enough_files_then_refused(
+def test_config_set_maxclients_beyond_the_open_file_limit_is_rejected(
     server: TCPServer, limits: list[int]
 ) -> None:
     """The error is that of Redis. What was set stays."""
@@ -78,7 +78,7 @@ def test_config_set_maxclients_when_there_are_not_enough_files_then_refused(
     assert limits == [1000, 1000]
 
 
-def test_client_when_only_the_last_files_are_left_then_it_is_refused(
+def test_client_is_rejected_if_only_reserved_file_descriptors_remain(
     server: TCPServer, limits: list[int]
 ) -> None:
     """They are for the log, whatever has taken the others, and whatever --max-clients allows."""

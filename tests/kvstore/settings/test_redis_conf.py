@@ -41,7 +41,7 @@ def refusal(text, *flags):
     return str(caught.value)
 
 
-def test_file_makes_a_single_node_that_looks_for_no_neighbours():
+def test_redis_conf_configures_a_standalone_node():
     settings = read("requirepass x\nappendonly yes\nsave 60 1\nmaxmemory 1gb\n")
 
     assert (settings.primary, settings.join, settings.advertise_host) == (True, (), "10.0.0.7")
@@ -50,20 +50,20 @@ def test_file_makes_a_single_node_that_looks_for_no_neighbours():
     assert parse_settings(["--config", "redis.conf"], {}) == settings
 
 
-def test_file_when_flags_name_a_cluster_then_the_node_creates_none_alone():
+def test_redis_conf_with_a_join_flag_does_not_bootstrap_a_new_cluster():
     settings = read("bind 127.0.0.1", "--join", "127.0.0.1:7000")
 
     assert (settings.primary, settings.join) == (False, (("127.0.0.1", 7000),))
 
 
-def test_manager_when_it_gets_a_redis_conf_then_says_that_it_is_for_one_node():
+def test_cluster_manager_rejects_a_redis_conf():
     read("maxmemory 1gb")
 
     with pytest.raises(ConfigError, match="describes a single node"):
         ClusterManager(3, 7000, Path("data"), ["--config=redis.conf"])
 
 
-def test_toml_when_its_name_ends_in_conf_then_it_is_still_toml():
+def test_toml_file_with_a_conf_suffix_is_parsed_as_toml():
     Path("kv.conf").write_text("# a node\nport = 7000\n")
 
     settings = parse_settings(["--config=kv.conf"], {})
@@ -71,7 +71,7 @@ def test_toml_when_its_name_ends_in_conf_then_it_is_still_toml():
     assert (settings.port, settings.primary) == (7000, False)
 
 
-def test_debians_file_is_accepted_whole():
+def test_debians_default_redis_conf_is_accepted():
     try:
         text = DEBIANS.read_bytes()
     except OSError:
@@ -83,14 +83,14 @@ def test_debians_file_is_accepted_whole():
 
 
 @pytest.mark.parametrize("path", sorted(DEFAULTS.glob("*.conf")), ids=lambda path: path.stem)
-def test_every_directive_of_newer_servers_is_accepted_with_its_default(path):
+def test_default_redis_conf_directives_of_newer_servers_are_accepted(path):
     warned = {each.split(": ")[2] for each in read(path.read_bytes()).redis.warnings}
 
     assert warned <= {"proto-max-bulk-len", "log-timestamp-format"}
 
 
 @pytest.mark.parametrize("value", ["yes", "no", "7", "-1", "1gb", '""', "word"])
-def test_directive_that_0_9_0_ignored_is_accepted_with_any_value(value):
+def test_redis_conf_directives_ignored_by_0_9_0_accept_any_value(value):
     names = (
         *SETTABLE,
         *NOT_HONORED,
@@ -115,7 +115,7 @@ def test_directive_that_0_9_0_ignored_is_accepted_with_any_value(value):
         ('save ""', "has them after a restart"),
     ],
 )
-def test_directive_when_its_effect_is_missing_then_a_warning_names_its_line_and_cure(line, cure):
+def test_ineffective_redis_conf_directive_gets_a_warning_with_its_line_and_a_fix(line, cure):
     settings = read(f"# first\n{line}\n")
 
     (warning,) = settings.redis.warnings
@@ -133,22 +133,22 @@ def test_directive_when_its_effect_is_missing_then_a_warning_names_its_line_and_
         ("* -::*", ()),
     ],
 )
-def test_bind_has_further_addresses_for_clients(addresses, others):
+def test_bind_directive_accepts_several_client_addresses(addresses, others):
     assert read(f"bind {addresses}").redis.more_hosts == others
     assert read(f"bind {addresses}", "--host=127.0.0.1").redis.more_hosts == ()
 
 
-def test_port_0_when_flags_name_a_cluster_then_is_refused():
+def test_port_0_is_rejected_for_a_cluster_member():
     assert "find each other" in refusal("bind 127.0.0.1\nport 0\nunixsocket s", "--join", "a:1")
 
 
-def test_unknown_directives_are_all_named_at_once():
+def test_all_unknown_redis_conf_directives_are_reported_at_once():
     message = refusal("one-thing 1\nport 1\nanother-thing 2")
 
     assert ["line 1" in message, "line 2" in message, "line 3" in message] == [True, False, True]
 
 
-def test_data_directory_when_it_is_another_users_then_the_error_has_the_cure(monkeypatch):
+def test_error_for_another_users_data_directory_suggests_chown(monkeypatch):
     settings = read("dir ./")
     monkeypatch.setattr(os, "getuid", lambda: 4242)
     monkeypatch.setattr(os, "access", lambda *_: False)
@@ -196,7 +196,7 @@ def test_every_parameter_of_config_get_is_a_directive_or_a_flag():
         (codecs.BOM_UTF8 + b"port 7000\r\n# caf\xe9\r\n", "port", 7000),
     ],
 )
-def test_directive_gives_its_setting(text, name, value):
+def test_redis_conf_directives_map_to_the_matching_settings(text, name, value):
     assert getattr(read(text), name) == value
 
 
@@ -204,11 +204,11 @@ def test_directive_gives_its_setting(text, name, value):
     ("written", "password"),
     [('"a b\\x21\\""', 'a b!"'), ("'a\\n\\''", "a\\n'"), ("a#b", "a#b"), ('""', "")],
 )
-def test_quotes_and_escapes_are_those_of_redis(written, password):
+def test_redis_conf_quotes_and_escapes_are_parsed_as_in_redis(written, password):
     assert read(f"requirepass {written}").redis.password == password
 
 
-def test_flags_beat_the_environment_and_that_the_file():
+def test_flags_override_the_environment_which_overrides_redis_conf():
     environ = {"KV_PORT": "2", "KV_MAX_CLIENTS": "2"}
 
     settings = read("port 1\nmaxclients 1", "--port", "3", "--http-port=4", **environ)
@@ -216,13 +216,13 @@ def test_flags_beat_the_environment_and_that_the_file():
     assert (settings.port, settings.max_clients, settings.http_port) == (3, 2, 4)
 
 
-def test_flags_are_split_as_by_redis():
+def test_command_line_directives_are_split_as_by_redis_server():
     settings = read("", "--save", "--requirepass", "--x", "--maxmemory 1kb", "--save", "")
 
     assert (settings.redis.password, settings.memory_bytes_max) == ("--x", 1024)
 
 
-def test_include_is_read_in_its_place():
+def test_redis_conf_include_takes_effect_at_its_position_in_the_file():
     Path("a.inc").write_text("port 1\nmaxclients 1")
     Path("b.inc").write_text("port 2")
 
@@ -231,7 +231,7 @@ def test_include_is_read_in_its_place():
     assert (settings.port, settings.max_clients) == (2, 3)
 
 
-def test_user_directives_are_the_first_users():
+def test_redis_conf_user_directives_define_the_initial_acl_users():
     settings = read('user a on ">s3 cret" ~* +@all\nuser b off')
 
     assert [(each.user.name, each.password) for each in read_first_users(settings)] == [
@@ -272,7 +272,7 @@ def test_user_directives_are_the_first_users():
         ("include redis.conf", "include each other"),
     ],
 )
-def test_directive_when_it_cannot_be_honored_then_is_refused_with_its_line(line, why):
+def test_unsupported_redis_conf_directive_is_rejected_with_its_line_number(line, why):
     message = refusal(f"# first\n{line}\n")
 
     assert "redis.conf: line 2: " in message
@@ -280,11 +280,11 @@ def test_directive_when_it_cannot_be_honored_then_is_refused_with_its_line(line,
     assert "s3cret" not in message
 
 
-def test_file_when_it_is_utf16_then_says_so():
+def test_utf16_redis_conf_is_rejected_with_advice_to_use_utf8():
     assert "save it as UTF-8" in refusal("port 1".encode("utf-16"))
 
 
-def test_import_when_it_gets_a_redis_conf_then_names_the_kind_of_file():
+def test_import_of_a_redis_conf_fails_saying_that_it_is_a_config_file():
     path = Path("settings")
     path.write_text("# queue server\nuser a on\nbind 127.0.0.1\n")
 

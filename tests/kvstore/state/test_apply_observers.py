@@ -88,7 +88,7 @@ def followed(tmp_path: Path) -> ObservedStore:
     return ObservedStore(tmp_path)
 
 
-def test_command_is_observed_with_the_keys_that_it_has_changed(followed: ObservedStore) -> None:
+def test_apply_observer_gets_each_command_with_its_modified_keys(followed: ObservedStore) -> None:
     assert followed.apply(b"MSET", b"a", b"1", b"b", b"2") == [
         (2, b"MSET", [(0, b"a"), (0, b"b")], []),
         "end",
@@ -101,14 +101,14 @@ def test_command_is_observed_with_the_keys_that_it_has_changed(followed: Observe
     ]
 
 
-def test_command_that_changes_nothing_has_only_an_end(followed: ObservedStore) -> None:
+def test_apply_observer_gets_no_command_event_for_a_no_op_write(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"a", b"1")
 
     assert followed.apply(b"SET", b"a", b"2", b"NX") == ["end", "applied"]
     assert followed.apply(b"LPUSH", b"a", b"x") == ["end", "applied"]
 
 
-def test_fast_path_sets_are_observed_together(followed: ObservedStore) -> None:
+def test_apply_observer_gets_batched_fast_path_sets_in_one_call(followed: ObservedStore) -> None:
     data = b"".join(b"*3\r\n$3\r\nSET\r\n$1\r\n%b\r\n$1\r\n1\r\n" % key for key in (b"a", b"b"))
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
@@ -118,7 +118,7 @@ def test_fast_path_sets_are_observed_together(followed: ObservedStore) -> None:
     assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), "applied"]
 
 
-def test_key_that_a_command_finds_expired_is_observed(followed: ObservedStore) -> None:
+def test_apply_observer_is_told_of_lazily_expired_keys(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"n", b"5", b"PX", b"10")
 
     assert followed.apply(b"INCR", b"n", now_ms=100) == [
@@ -128,7 +128,7 @@ def test_key_that_a_command_finds_expired_is_observed(followed: ObservedStore) -
     ]
 
 
-def test_commands_of_a_transaction_are_observed_with_one_end(
+def test_apply_observer_sees_a_transaction_as_one_write(
     followed: ObservedStore,
 ) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
@@ -141,7 +141,7 @@ def test_commands_of_a_transaction_are_observed_with_one_end(
     ]
 
 
-def test_requeued_element_is_observed_as_one_write(followed: ObservedStore) -> None:
+def test_apply_observer_sees_an_undone_blmove_as_one_write(followed: ObservedStore) -> None:
     """It leaves one list for the other at one revision."""
     followed.apply(b"RPUSH", b"a", b"x", b"y")
     name = delivery_name(DeliveryOwner("member", "boot"), 1)
@@ -155,18 +155,20 @@ def test_requeued_element_is_observed_as_one_write(followed: ObservedStore) -> N
     ]
 
 
-def test_emptied_database_is_observed_with_the_names_that_it_had(followed: ObservedStore) -> None:
+def test_apply_observer_gets_the_names_of_the_keys_that_flushdb_deleted(
+    followed: ObservedStore,
+) -> None:
     followed.apply(b"SET", b"a", b"1")
 
     assert followed.apply(b"FLUSHDB") == [(3, b"FLUSHDB", [], []), {0: [b"a"]}, "end", "applied"]
 
 
-def test_system_keys_that_have_changed_are_in_the_record(followed):
+def test_apply_observer_is_told_which_system_keys_changed(followed):
     assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on") == ["end", [USER + b"ann"]]
     assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"off") == ["end", "applied"]
 
 
-def test_read_transaction_reaches_no_observer_however_it_ends(followed):
+def test_read_only_transaction_never_notifies_apply_observers(followed):
     followed.apply(b"SET", b"expires", b"1", b"PX", b"10")
     followed.apply(b"RPUSH", b"long", *[b"x"] * 20_000)
     store, results = followed.machine.store, []
@@ -184,7 +186,7 @@ def test_read_transaction_reaches_no_observer_however_it_ends(followed):
     assert followed.listener.heard == []
 
 
-def test_observers_and_statistics_outlive_a_snapshot_install(followed):
+def test_apply_observers_and_statistics_survive_a_snapshot_install(followed):
     machine = followed.machine
     machine.store.read_commands([[b"GET", b"a"]], 1, [])
 
@@ -197,7 +199,7 @@ def test_observers_and_statistics_outlive_a_snapshot_install(followed):
     assert machine.store.context.local.misses == 1
 
 
-def test_observer_written_for_0_7_0_hears_the_begin_and_the_end_of_a_transaction():
+def test_apply_observer_with_the_0_7_0_interface_still_gets_transaction_boundaries():
     store, heard = KeyValueStore(), []
 
     class OldObserver:
@@ -228,7 +230,7 @@ class NamedObserver(ApplyObserver):
         self.heard.append(self.name)
 
 
-def test_subscribers_are_notified_in_their_order_whenever_they_have_subscribed(followed):
+def test_apply_observers_are_notified_in_a_fixed_order_whenever_they_subscribed(followed):
     machine, heard = followed.machine, []
     observers = [NamedObserver(machine, name, heard) for name in ("answer", "a", "gone", "b")]
     for each in reversed(observers):
@@ -240,7 +242,7 @@ def test_subscribers_are_notified_in_their_order_whenever_they_have_subscribed(f
     assert heard == ["a", "b", "answer"]
 
 
-def test_observer_without_a_subscription_hears_only_rare_news(followed):
+def test_unsubscribed_apply_observer_gets_system_events_but_no_ordinary_writes(followed):
     machine, heard = followed.machine, []
     NamedObserver(machine, "a", heard)
 
@@ -254,7 +256,7 @@ def test_observer_without_a_subscription_hears_only_rare_news(followed):
     assert len(heard) == 4
 
 
-def test_hooks_of_a_system_key_run_before_the_observers_even_if_one_fails(followed):
+def test_system_key_hooks_run_before_apply_observers_even_if_a_hook_fails(followed):
     hooks, heard = followed.machine.local.system_key_hooks, []
     NamedObserver(followed.machine, "observer", heard)
     hooks.add(Mock(side_effect=AssertionError), USER)
@@ -266,7 +268,7 @@ def test_hooks_of_a_system_key_run_before_the_observers_even_if_one_fails(follow
     assert heard == ["hook", "observer"]
 
 
-def test_node_has_subscribers_only_while_their_features_are_in_use(server, node):
+def test_apply_observers_are_subscribed_only_while_their_feature_is_in_use(server, node):
     agree_on(node.store, PROGRAM.level)
     client, local = client_of(server), node.machine.local
     assert not local.subscribers

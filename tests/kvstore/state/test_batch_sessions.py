@@ -68,7 +68,7 @@ def numbers(*values: int) -> list[bytes]:
     return [b"%d" % value for value in values]
 
 
-def test_command_at_or_below_the_sessions_position_does_nothing():
+def test_session_rejects_a_command_at_or_before_its_last_applied_position():
     node = Node()
     assert node.do("INCR n", batch=1, position=3) == 1
 
@@ -78,7 +78,7 @@ def test_command_at_or_below_the_sessions_position_does_nothing():
     assert node.do("INCR n", batch=1, position=4) == 2
 
 
-def test_fence_ends_earlier_attempts_and_keeps_their_replies():
+def test_fencing_a_batch_rejects_earlier_attempts_but_keeps_their_cached_replies():
     node = Node()
     node.do("INCR n")
     assert node.fence(attempt=2) == "OK"
@@ -89,7 +89,7 @@ def test_fence_ends_earlier_attempts_and_keeps_their_replies():
     assert node.replies() == {0: (b":1\r\n",)}
 
 
-def test_batch_of_an_expired_session_is_refused_but_a_later_one_opens_it_again():
+def test_expired_session_rejects_its_old_batch_but_accepts_a_newer_batch():
     node = Node()
     node.do("INCR n")
     node.now_ms += BATCH_SESSION_TTL_MS
@@ -107,14 +107,14 @@ def test_least_recently_used_session_is_dropped_at_the_limit(monkeypatch):
     assert (node.fence(2, 2), node.fence(1, 3), node.fence(3, 4)) == ("EXPIRED", "OK", "OK")
 
 
-def test_batch_far_ahead_of_cluster_time_can_not_raise_the_floor():
+def test_batch_with_a_far_future_timestamp_opens_no_session():
     node = Node()
 
     assert node.do("INCR n", batch=2 * BATCH_SESSION_TTL_MS * 10**6) == "RESUME"
     assert len(node.store.sessions.batches) == 0
 
 
-def test_nodes_that_keep_different_replies_have_one_state(monkeypatch):
+def test_cached_session_replies_do_not_affect_the_state_hash(monkeypatch):
     """As after RANDOMKEY or OBJECT IDLETIME, whose replies differ from node to node."""
     monkeypatch.setattr(batch_sessions, "ALL_REPLIES_BYTES_MAX", 5000)
     small, large = Node(), Node()
@@ -128,7 +128,7 @@ def test_nodes_that_keep_different_replies_have_one_state(monkeypatch):
     assert large.store.sessions.batches.memory_bytes < 10_000
 
 
-def test_sessions_and_floor_survive_a_restart(tmp_path: Path, monkeypatch):
+def test_live_and_expired_batch_sessions_stay_so_after_a_restart(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(batch_sessions, "BATCH_SESSIONS_MAX", 2)
     node = Node()
     for session, batch in ((1, 1), (2, 2), (3, 3), (2, 4)):
@@ -144,7 +144,7 @@ def test_sessions_and_floor_survive_a_restart(tmp_path: Path, monkeypatch):
     assert again.store.state_hash == node.store.state_hash
 
 
-def test_kept_replies_stay_within_their_share_of_max_memory():
+def test_cached_session_replies_stay_within_their_share_of_maxmemory():
     node = Node()
     batches = node.store.sessions.batches
     node.store.local.kept_replies_bytes_max = memory_budget.kept_replies_bytes_max(128 << 20)
@@ -155,7 +155,7 @@ def test_kept_replies_stay_within_their_share_of_max_memory():
 
 
 @pytest.mark.parametrize("has_resumed", [False, True])
-def test_unack_requeues_once_and_not_after_the_client_has_resumed(has_resumed):
+def test_undelivered_pop_is_requeued_once_unless_the_client_has_resumed(has_resumed):
     node = Node()
     node.write(b"RPUSH q a".split())
     node.do(f"DELIVER 0:1:{FIRST} BLPOP q 0")
@@ -169,7 +169,7 @@ def test_unack_requeues_once_and_not_after_the_client_has_resumed(has_resumed):
     assert node.replies()[0] == (b":%d\r\n" % has_resumed,)
 
 
-def test_unack_of_an_ack_that_was_never_applied_requeues_before_the_client_pops_again():
+def test_undelivered_pop_is_requeued_even_if_its_ack_was_never_applied():
     node = Node()
     node.write(b"RPUSH q a b".split())
     name = f"0:1:{FIRST}"
@@ -182,7 +182,7 @@ def test_unack_of_an_ack_that_was_never_applied_requeues_before_the_client_pops_
     assert node.write([b"REQUEUE", name.encode()]) == 0
 
 
-def test_restore_drops_the_sessions():
+def test_restore_from_backup_drops_batch_sessions():
     node = Node()
     node.do("INCR n")
     node.write([b"RENEW", b"1000"])
@@ -190,7 +190,7 @@ def test_restore_drops_the_sessions():
     assert node.fence() == "EXPIRED"
 
 
-def test_entry_of_scripts_is_void_if_one_of_them_was_fenced():
+def test_script_entry_is_skipped_whole_if_one_of_its_sessions_was_fenced():
     node = Node()
     node.fence()
     keep = Envelope(batch_tag=BatchTag(1, FIRST, 0, 0, 0)), [b"KEEP", b":1\r\n"]
@@ -201,7 +201,7 @@ def test_entry_of_scripts_is_void_if_one_of_them_was_fenced():
 
 
 @pytest.mark.parametrize("is_fenced", [False, True])
-def test_tagged_fast_path_sets_are_refused_batch_by_batch(is_fenced):
+def test_fencing_rejects_only_the_fenced_sessions_sets_in_a_shared_entry(is_fenced):
     node = Node()
     if is_fenced:
         node.fence()
@@ -216,7 +216,7 @@ def test_tagged_fast_path_sets_are_refused_batch_by_batch(is_fenced):
     assert node.replies(2) == dict.fromkeys((0, 1), (b"+OK\r\n",))
 
 
-def test_envelopes_survive_both_encodings():
+def test_write_metadata_round_trips_through_batch_and_inline_encodings():
     tag = BatchTag(2**62 - 1, 2**63 - 1, 999, 999, 7)
     envelopes = [Envelope(3, (1, 2, 1), tag), NO_ENVELOPE, Envelope(batch_tag=tag)]
     writes = [(envelope, [b"INCR", b"n"]) for envelope in envelopes]
@@ -239,7 +239,7 @@ def nack(node: Node, session: int = 1) -> int:
 
 @pytest.mark.parametrize("is_acked", [False, True])
 @pytest.mark.parametrize("pop", TAKES)
-def test_nack_undoes_a_pop_once(pop, is_acked):
+def test_once_nack_undoes_a_pop_exactly_once(pop, is_acked):
     node = Node()
     for line in BEFORE:
         node.write(line.encode().split())
@@ -255,7 +255,7 @@ def test_nack_undoes_a_pop_once(pop, is_acked):
 
 
 @pytest.mark.parametrize("nack_is_first", [False, True])
-def test_nack_and_unack_together_requeue_once(nack_is_first):
+def test_pop_undone_by_both_client_and_server_is_requeued_once(nack_is_first):
     node = Node()
     node.write(b"RPUSH q a".split())
     pop_and_ack(node)
@@ -267,7 +267,7 @@ def test_nack_and_unack_together_requeue_once(nack_is_first):
 
 
 @pytest.mark.parametrize("event", ["resumed ACK", "next batch", "expiry"])
-def test_undo_record_is_kept_until_the_batch_after_the_ack(event):
+def test_acknowledged_pop_can_be_undone_until_the_next_batch_or_session_expiry(event):
     node = Node()
     node.write([b"RPUSH", b"q", b"x" * 100_000])
     pop_and_ack(node)
@@ -280,7 +280,7 @@ def test_undo_record_is_kept_until_the_batch_after_the_ack(event):
     assert node.store.sessions.batches.memory_bytes < 10_000
 
 
-def test_restarted_node_discards_the_same_undo_records(tmp_path: Path, monkeypatch):
+def test_restarted_node_evicts_the_same_pop_undo_records_as_its_peers(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 3500)
     node, again = Node(), Node()
     node.store.local.kept_replies_bytes_max = 0
@@ -298,7 +298,7 @@ def test_restarted_node_discards_the_same_undo_records(tmp_path: Path, monkeypat
     assert again.store.state_hash == node.store.state_hash
 
 
-def test_undo_records_stay_within_their_share_of_the_entrys_memory_limit():
+def test_pop_undo_records_stay_within_their_share_of_the_memory_limit():
     node, limit = Node(), 32 << 20
     node.store.local.kept_replies_bytes_max = 0
     for session, size_bytes in enumerate([900_000] * 4 + [3_000_000], 1):
@@ -310,7 +310,7 @@ def test_undo_records_stay_within_their_share_of_the_entrys_memory_limit():
     assert [nack(node, session) for session in range(1, 6)] == [0, 0, 1, 1, 0]
 
 
-def test_ack_below_level_9_leaves_the_state_of_version_0_7():
+def test_pop_ack_in_a_cluster_with_0_7_nodes_keeps_their_state_hash():
     node = Node()
     node.store = KeyValueStore()
     node.write(b"LEVEL 8 0.7.0".split())
@@ -325,7 +325,7 @@ def test_ack_below_level_9_leaves_the_state_of_version_0_7():
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_save_has_the_sessions_as_they_were_when_it_began(seed, monkeypatch):
+def test_snapshot_holds_batch_sessions_as_of_its_start_despite_concurrent_writes(seed, monkeypatch):
     """Every change of a session must be announced before it is made, or a restart finds damage."""
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 200)
     node, stored, random = Node(), StoredRows(), Random(seed)

@@ -49,7 +49,7 @@ def halfway(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_state_that_is_saved_halfway_has_the_chunks_until_their_end(halfway: Path) -> None:
+def test_chunked_command_completes_after_a_restart_between_its_chunks(halfway: Path) -> None:
     """The key's lifetime starts at the final entry, however long the chunks took."""
     with open_db(halfway) as db:
         store = apply(db.load()[1], log()[7:])
@@ -64,7 +64,7 @@ def test_state_that_is_saved_halfway_has_the_chunks_until_their_end(halfway: Pat
 @pytest.mark.parametrize(
     "damage", ["UPDATE part SET data = zeroblob(117)", "DELETE FROM part WHERE rowid = 1"]
 )
-def test_state_whose_chunks_are_damaged_is_refused(halfway: Path, damage: str) -> None:
+def test_snapshot_with_damaged_command_chunks_is_rejected(halfway: Path, damage: str) -> None:
     with closing(sqlite3.connect(halfway / "state.db")) as connection, connection:
         connection.execute(damage)
 
@@ -72,7 +72,7 @@ def test_state_whose_chunks_are_damaged_is_refused(halfway: Path, damage: str) -
         load(halfway)
 
 
-def test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log(
+def test_log_replay_onto_a_backup_completes_a_partly_stored_chunked_command(
     halfway: Path,
 ) -> None:
     for entry in log()[7:]:
@@ -81,7 +81,7 @@ def test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log(
     assert load_state_from_db_file(halfway / "backup")[1].keys.get(b"k") == VALUE
 
 
-def test_cluster_that_is_restored_has_no_chunks(halfway: Path) -> None:
+def test_restore_from_backup_drops_incomplete_chunked_commands(halfway: Path) -> None:
     """Their ends would never come."""
     (halfway / "new").mkdir()
     with open_db(halfway / "new") as db:
@@ -93,7 +93,7 @@ def test_cluster_that_is_restored_has_no_chunks(halfway: Path) -> None:
 @pytest.mark.parametrize(
     ("unix_ms", "value", "next_ms"), [(second(9) - 1, b"5", second(9)), (second(9), VALUE, None)]
 )
-def test_restore_has_a_long_command_from_the_time_of_its_end(
+def test_point_in_time_restore_dates_a_chunked_command_by_its_final_entry(
     tmp_path: Path, unix_ms: int, value: bytes, next_ms: int | None
 ) -> None:
     for name in "ab":

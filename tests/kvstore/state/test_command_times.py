@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.state.local.command_times import LONG_MEAN_S, MEAN_AGE_S, CommandTimes
 
 
-def test_mean_after_one_slow_call_is_short_again_within_thirty_quick_ones():
+def test_mean_command_time_recovers_from_one_slow_call_within_thirty_fast_calls():
     times = CommandTimes()
 
     for took_s in (4.0, *[0.0001] * 30):
@@ -14,7 +14,7 @@ def test_mean_after_one_slow_call_is_short_again_within_thirty_quick_ones():
     assert times.means_s[b"EVAL"] < LONG_MEAN_S
 
 
-def test_mean_without_calls_is_dropped_unless_the_next_call_may_be_running():
+def test_mean_time_of_an_idle_command_expires_later_if_the_command_is_slow():
     times = CommandTimes()
     for name, took_s in (b"SET", 0.001), (b"ZADD", 0.001), (b"EVAL", 3 * MEAN_AGE_S):
         times.update_mean(name, took_s)

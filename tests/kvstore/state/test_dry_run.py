@@ -55,7 +55,7 @@ def transaction(*lines):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_dry_run_counts_what_the_store_will_and_changes_nothing(seed):
+def test_transaction_dry_run_predicts_memory_use_without_changing_the_store(seed):
     rng = random.Random(seed)
     writes = random_writes(rng, seed)
     with small_blocks():
@@ -74,7 +74,7 @@ def test_dry_run_counts_what_the_store_will_and_changes_nothing(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_transaction_under_any_limit_is_as_without_one_or_changes_nothing(seed, monkeypatch):
+def test_transaction_under_a_memory_limit_applies_fully_or_not_at_all(seed, monkeypatch):
     """Nothing counts as small here, so that the few bytes of these commands reach the limit."""
     monkeypatch.setattr("kvstore.data.engine.keyspace.SMALL_KEPT_BYTES_MAX", 0)
     monkeypatch.setattr(dry_run, "SMALL_KEPT_BYTES_MAX", 0)
@@ -97,7 +97,7 @@ def test_transaction_under_any_limit_is_as_without_one_or_changes_nothing(seed, 
 
 
 @pytest.mark.slow
-def test_flag_amplifies_is_on_each_command_that_asks_for_memory(monkeypatch):
+def test_every_command_that_reserves_memory_has_the_amplifies_flag(monkeypatch):
     """One without it could be refused in the middle of a transaction."""
     asking, store = set(), new_store()
 
@@ -136,7 +136,7 @@ def store():
     ],
     ids=lambda lines: lines[1],
 )
-def test_transaction_that_does_not_fit_changes_nothing(store, lines):
+def test_transaction_over_the_memory_limit_changes_nothing(store, lines):
     before = store.state_hash, store.revision
 
     assert isinstance(apply_within(store, MB // 2, transaction(*lines)), OutOfMemoryError)
@@ -145,7 +145,7 @@ def test_transaction_that_does_not_fit_changes_nothing(store, lines):
 
 @pytest.mark.parametrize("headroom_bytes", [0, -MB // 2])
 @pytest.mark.parametrize("deletion", ["DEL big", "SET big x", "FLUSHDB", "PEXPIREAT big 1"])
-def test_transaction_may_use_what_it_has_freed_even_beyond_the_ceiling(
+def test_transaction_may_reuse_memory_that_it_freed_even_above_the_limit(
     store, deletion, headroom_bytes
 ):
     replies = apply_within(store, headroom_bytes, transaction(deletion, "SETRANGE new 900000 x"))
@@ -153,13 +153,13 @@ def test_transaction_may_use_what_it_has_freed_even_beyond_the_ceiling(
     assert replies[1] == 900_001
 
 
-def test_transaction_is_not_refused_for_the_size_of_its_request(store):
+def test_transaction_arguments_do_not_count_against_the_hard_memory_limit(store):
     command = transaction("DEL small", "SET a " + "x" * MB, "SETBIT b 1 1")
 
     assert apply_within(store, MB // 10, command) == [1, OK, 0]
 
 
-def test_first_write_of_a_transaction_is_not_computed_twice(store, monkeypatch):
+def test_transaction_skips_the_memory_dry_run_if_only_its_first_write_can_fail(store, monkeypatch):
     monkeypatch.setattr(dry_run, "DryRun", None)
 
     assert apply_within(store, 2 * MB, transaction("GET small", "COPY big copy", "DEL big")) == [
@@ -167,7 +167,7 @@ def test_first_write_of_a_transaction_is_not_computed_twice(store, monkeypatch):
     ]
 
 
-def test_transaction_while_a_member_is_older_is_refused_command_by_command():
+def test_oom_rejects_single_commands_of_a_transaction_while_a_member_is_older():
     store = new_store(ATOMIC_REFUSALS_LEVEL - 1)
 
     refused, stored = apply_within(store, 0, transaction(f"SETRANGE a {MB} x", "SET b 1"))
@@ -179,7 +179,7 @@ def test_transaction_while_a_member_is_older_is_refused_command_by_command():
 
 
 @pytest.mark.parametrize("is_queued", [False, True])
-def test_refusal_does_not_use_up_a_serial_and_a_duplicate_is_not_refused(store, is_queued):
+def test_oom_rejected_session_write_can_be_retried_and_is_still_deduplicated(store, is_queued):
     write(store, b"SESSION", b"OPEN", b"7")
     line = "SESSION DO 7 1 1 COPY big copy REPLACE"
     command = transaction("DEL none", line) if is_queued else split_envelope(line.encode().split())
@@ -204,7 +204,7 @@ def test_refusal_does_not_use_up_a_serial_and_a_duplicate_is_not_refused(store, 
     ],
     ids=["window moves", "copy", "serial twice", "serial forgotten", "closed"],
 )
-def test_transaction_that_changes_its_own_session_is_refused_whole(store, lines):
+def test_oom_rejects_a_whole_transaction_that_modifies_its_own_session(store, lines):
     write(store, b"SESSION", b"OPEN", b"7")
     before = store.state_hash
 
@@ -212,7 +212,7 @@ def test_transaction_that_changes_its_own_session_is_refused_whole(store, lines)
     assert store.state_hash == before
 
 
-def test_refused_transaction_is_not_kept_by_its_batch_session(store):
+def test_session_caches_no_reply_for_an_oom_rejected_transaction(store):
     """A kept reply says that it was executed."""
     tag = BatchTag(session=1, batch=NOW * 10**6, attempt=0, position=0, flags=0)
     _, argv = transaction("DEL small", "COPY big copy")
@@ -236,7 +236,7 @@ def limited(server, node) -> Iterator[redis.Redis]:
         yield client
 
 
-def test_refused_transaction_gets_execabort_with_the_cause(limited):
+def test_oom_rejected_transaction_gets_execabort_with_the_cause(limited):
     with pytest.raises(redis.exceptions.ExecAbortError, match=r"because of: OOM .* it needs about"):
         limited.pipeline().delete("job").setrange("a", 20 * MB, "x").execute()
 
@@ -253,7 +253,7 @@ def test_refused_transaction_gets_execabort_with_the_cause(limited):
         "redis.call('SETRANGE', 'a', 2e7, 'x') redis.call('DEL', 'a')",
     ],
 )
-def test_script_beyond_the_ceiling_is_refused_whole(limited, node, body):
+def test_script_over_the_hard_memory_limit_changes_nothing(limited, node, body):
     before = node.store.state_hash
 
     with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
@@ -262,7 +262,7 @@ def test_script_beyond_the_ceiling_is_refused_whole(limited, node, body):
 
 
 @pytest.mark.slow
-def test_script_may_use_what_it_has_freed_and_store_its_arguments(limited):
+def test_script_may_reuse_freed_memory_and_store_its_arguments_above_the_limit(limited):
     limited.eval("for i = 1, 6 do redis.call('SETRANGE', i, 5e6, 'x') redis.call('DEL', i) end", 0)
     limited.eval("redis.call('SET', 'a', ARGV[1])", 0, "x" * 18 * MIB)
     limited.config_set("maxmemory", MIB + 1)
@@ -271,7 +271,7 @@ def test_script_may_use_what_it_has_freed_and_store_its_arguments(limited):
 
 
 @pytest.mark.slow
-def test_scripts_that_begin_with_a_deletion_stop_at_the_ceiling(limited, node):
+def test_script_cannot_bypass_the_hard_memory_limit_by_starting_with_del(limited, node):
     """Redis has no bound for them."""
     add, value = "redis.call('DEL', 'none') redis.call('SET', KEYS[1], ARGV[1])", "x" * MB
 
@@ -283,7 +283,7 @@ def test_scripts_that_begin_with_a_deletion_stop_at_the_ceiling(limited, node):
 
 
 @pytest.mark.slow
-def test_refused_script_in_a_pipeline_leaves_the_others_alone(limited):
+def test_oom_rejected_script_does_not_affect_the_rest_of_its_pipeline(limited):
     count, make = "return redis.call('INCR', 'n')", "redis.call('SETRANGE', KEYS[1], 2e7, 'x')"
     scripts = limited.pipeline(transaction=False)
     scripts.eval(count, 0).eval("redis.call('INCR', 'n') " + make, 1, "a").eval(count, 0)
@@ -297,7 +297,9 @@ def test_refused_script_in_a_pipeline_leaves_the_others_alone(limited):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_script", [False, True])
-def test_cache_makes_room_for_all_that_a_refused_request_needs(limited, server, node, is_script):
+def test_eviction_frees_enough_memory_to_retry_an_oom_rejected_request(
+    limited, server, node, is_script
+):
     def send():
         if is_script:
             return limited.eval("for i = 1, 2 do redis.call('SETRANGE', -i, 12e6, 'x') end", 0)

@@ -37,21 +37,25 @@ WRITES = st.lists(st.tuples(ENVELOPES, ARGVS), min_size=1, max_size=12)
 
 @pytest.mark.slow
 @given(TIMESTAMPS, WRITES, st.sampled_from([USERS_LEVEL, ENVELOPES_LEVEL]))
-def test_writes_when_decoded_then_as_encoded(now_ms: int, writes: list[Write], level: int) -> None:
+def test_batch_of_writes_round_trips_through_a_log_entry(
+    now_ms: int, writes: list[Write], level: int
+) -> None:
     """However many were proposed together, all come out of the log, in their order."""
     assert decode_payload(encode_batch(now_ms, writes, level)) == (now_ms, writes)
 
 
 @pytest.mark.slow
 @given(TIMESTAMPS, st.tuples(ENVELOPES, ARGVS))
-def test_write_in_argv_form_when_decoded_then_as_encoded(now_ms: int, write: Write) -> None:
+def test_single_write_in_argv_form_round_trips_through_a_log_entry(
+    now_ms: int, write: Write
+) -> None:
     """So servers write their own entries, and all of them at level 1."""
     assert decode_payload(encode_payload(now_ms, inline_envelope(write))) == (now_ms, [write])
 
 
 @pytest.mark.slow
 @given(st.lists(st.integers(0, SHARED_ENTRY_BYTES_MAX + 2), min_size=1, max_size=12))
-def test_commands_when_they_are_long_then_in_entries_of_limited_size(sizes: list[int]) -> None:
+def test_writes_are_packed_into_log_entries_of_bounded_size(sizes: list[int]) -> None:
     """A large entry would be applied by another thread. A single command can't be divided."""
     writes = [(NO_ENVELOPE, [b"%d" % number, bytes(size)]) for number, size in enumerate(sizes)]
 
@@ -70,7 +74,7 @@ def test_commands_when_they_are_long_then_in_entries_of_limited_size(sizes: list
 @given(
     WRITES, st.sampled_from([1, USERS_LEVEL, ENVELOPES_LEVEL]), st.binary(min_size=1, max_size=5)
 )
-def test_payload_when_cut_or_extended_then_refused(
+def test_truncated_or_extended_entry_payload_is_rejected(
     writes: list[Write], level: int, more: bytes
 ) -> None:
     """A payload says its own length: nothing shorter or longer passes for a command."""
@@ -90,7 +94,7 @@ def test_payload_when_cut_or_extended_then_refused(
     | st.binary(max_size=60).map(lambda tail: b"\x03" + bytes(11) + b"\x01" + tail)
     | st.binary(max_size=60).map(lambda tail: b"\x04" + bytes(11) + b"\x01" + tail)
 )
-def test_payload_when_garbage_then_refused(data: bytes) -> None:
+def test_random_entry_payload_decodes_to_commands_or_raises_value_error(data: bytes) -> None:
     """Any bytes either decode to a timestamp and commands, or are refused."""
     try:
         _, writes = decode_payload(data)
@@ -109,13 +113,13 @@ def test_payload_when_garbage_then_refused(data: bytes) -> None:
         struct.pack(">BQIIB", 4, 0, 2**32 - 1, 1, 2),
     ],
 )
-def test_payload_when_counts_are_absurd_then_refused_without_allocating(data: bytes) -> None:
+def test_entry_payload_with_huge_counts_is_rejected_without_allocating(data: bytes) -> None:
     """A count is held against the length before anything is made of it."""
     with pytest.raises(ValueError, match="cut short"):
         decode_payload(data)
 
 
-def test_payload_when_of_a_later_version_then_refused() -> None:
+def test_entry_payload_in_a_newer_format_is_rejected() -> None:
     """Another format, or a column that is not known here."""
     payload = encode_batch(0, [(NO_ENVELOPE, [b"PING"])], ENVELOPES_LEVEL)
 

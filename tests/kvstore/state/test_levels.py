@@ -89,7 +89,7 @@ def test_revision_grows_by_one_with_each_write_that_changes_something(
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_cas_with_a_version_of_another_life_of_the_data_is_refused(store: KeyValueStore) -> None:
+def test_cas_rejects_a_version_read_before_a_restore(store: KeyValueStore) -> None:
     """A client that read before a disaster must not overwrite what it never saw."""
     write(store, b"SET", b"stock", b"28 pieces")
     seen = version(store, b"stock")
@@ -104,7 +104,7 @@ def test_cas_with_a_version_of_another_life_of_the_data_is_refused(store: KeyVal
         assert isinstance(reply, KVError)
 
 
-def test_renew_when_the_clock_is_behind_then_revisions_go_on(store: KeyValueStore) -> None:
+def test_revisions_keep_growing_after_a_restore_with_a_slow_clock(store: KeyValueStore) -> None:
     """The larger of the last known number and the time: neither alone is enough."""
     write(store, b"RENEW", b"5")
     write(store, b"SET", b"k", b"1")
@@ -115,7 +115,7 @@ def test_renew_when_the_clock_is_behind_then_revisions_go_on(store: KeyValueStor
 # ---- Sessions ----------------------------------------------------------------------------------
 
 
-def test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer(
+def test_reusing_a_session_sequence_number_for_another_command_is_an_error(
     store: KeyValueStore,
 ) -> None:
     """Both sides of a fork count on from the same serial."""
@@ -134,7 +134,7 @@ def test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_
 @pytest.mark.parametrize(
     "other", [(b"SET", b"ka", b""), (b"SET", b"", b"ka"), (b"GETSET", b"k", b"a")]
 )
-def test_digest_tells_commands_apart_whose_bytes_are_the_same(
+def test_deduplication_distinguishes_commands_that_differ_in_argument_boundaries(
     store: KeyValueStore, other: tuple[bytes, ...]
 ) -> None:
     """Where an argument ends is a part of the command."""
@@ -144,7 +144,7 @@ def test_digest_tells_commands_apart_whose_bytes_are_the_same(
     assert isinstance(do(store, 1, *other), SerialReusedError)
 
 
-def test_session_that_has_no_id_is_opened_at_level_1_only(store: KeyValueStore) -> None:
+def test_session_open_without_an_id_works_only_at_feature_level_1(store: KeyValueStore) -> None:
     """A primary that has just started may not know the level yet. Its log index is no id: a
     restored cluster comes to the same one again.
     """
@@ -161,7 +161,7 @@ def apply_together(store: KeyValueStore, *commands: str) -> list[Reply]:
     return [reply for reply, _ in store.apply(store.applied_index + 1, data)]
 
 
-def test_serials_of_one_session_when_in_one_entry_then_each_is_done_once(
+def test_duplicate_session_writes_within_one_log_entry_apply_once(
     store: KeyValueStore,
 ) -> None:
     """A client that has lost its connection may send a write again before the first is applied."""
@@ -183,7 +183,7 @@ def test_serials_of_one_session_when_in_one_entry_then_each_is_done_once(
 
 
 @pytest.mark.parametrize("level", [USERS_LEVEL, PROGRAM.level])
-def test_sessions_when_used_in_one_entry_then_a_node_that_restarts_ends_the_same_one(
+def test_lru_order_of_sessions_used_in_one_log_entry_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """The one unused for longest goes. So the place in the entry counts, and has to be saved."""
@@ -204,7 +204,7 @@ def test_sessions_when_used_in_one_entry_then_a_node_that_restarts_ends_the_same
     assert loaded.state_hash == store.state_hash
 
 
-def test_entry_when_readers_come_between_its_commands_then_its_own_time_counts_for_all(
+def test_all_commands_of_an_entry_use_its_timestamp_despite_interleaved_reads(
     store: KeyValueStore,
 ) -> None:
     """The clocks of readers differ from node to node."""
@@ -219,7 +219,7 @@ def test_entry_when_readers_come_between_its_commands_then_its_own_time_counts_f
     assert store.keys.expiry_ms(b"n") == NOW + 20
 
 
-def test_renew_ends_all_sessions(store: KeyValueStore) -> None:
+def test_restore_from_backup_ends_all_sessions(store: KeyValueStore) -> None:
     """Their clients wrote to a cluster that is no more."""
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     do(store, 1, b"SET", b"k", b"a")
@@ -235,7 +235,7 @@ def test_renew_ends_all_sessions(store: KeyValueStore) -> None:
 
 
 @pytest.mark.parametrize("level", [UNIX_EXPIRY_LEVEL - 1, UNIX_EXPIRY_LEVEL])
-def test_unix_timestamp_is_translated_by_the_agreed_offset(level: int) -> None:
+def test_absolute_expiry_is_converted_with_the_replicated_clock_offset(level: int) -> None:
     """Keys expire by cluster time, of which Unix time may be an hour ahead by now."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
@@ -249,7 +249,7 @@ def test_unix_timestamp_is_translated_by_the_agreed_offset(level: int) -> None:
     assert read_one(store, [b"PTTL", b"l"], NOW) == 700
 
 
-def test_unix_timestamp_when_the_clocks_are_corrected_then_stays(
+def test_clock_correction_preserves_absolute_expiry_times_and_relative_ttls(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     """After an outage, machines without a battery for their clock go on with the time of its begin.
@@ -278,7 +278,7 @@ def test_unix_timestamp_when_the_clocks_are_corrected_then_stays(
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: int) -> None:
+def test_px_and_pxat_keys_expire_on_time_across_random_clock_jumps(seed: int) -> None:
     """Against a dict. What has expired never comes back, though Unix time may go back."""
     rng = random.Random(seed)
     store, now_ms, offset_ms = KeyValueStore(), NOW, 0
@@ -318,7 +318,7 @@ def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: in
 # ---- Levels ------------------------------------------------------------------------------------
 
 
-def test_level_when_it_rises_from_1_then_versions_go_on_from_the_index() -> None:
+def test_key_versions_continue_from_the_log_index_after_leaving_feature_level_1() -> None:
     """Until then log indexes are versions and session ids; none of either may come again."""
     store = KeyValueStore()
     session = write(store, b"SESSION", b"OPEN")
@@ -333,7 +333,7 @@ def test_level_when_it_rises_from_1_then_versions_go_on_from_the_index() -> None
     assert (store.cluster_level.level, store.cluster_level.version) == (2, "0.2.0")
 
 
-def test_level_when_it_rises_then_the_hash_covers_the_older_keys_too(tmp_path: Path) -> None:
+def test_state_hash_covers_existing_keys_after_a_feature_level_upgrade(tmp_path: Path) -> None:
     """A node that loads the state afterwards rehashes all keys. Members compare their hashes."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"before")
@@ -349,13 +349,13 @@ def test_level_when_it_rises_then_the_hash_covers_the_older_keys_too(tmp_path: P
     assert loaded.state_hash == store.state_hash
 
 
-def test_hash_of_what_was_agreed_on_is_the_same_in_all_versions() -> None:
+def test_hash_of_the_cluster_feature_level_is_stable_across_releases() -> None:
     """Members of the next version compare it with theirs, whatever Agreement looks like there."""
     assert ClusterLevel(2, "0.2.0", -5).hash == 0x9E8EBE22
     assert LEVEL_1.hash == 0
 
 
-def test_level_never_falls(store: KeyValueStore) -> None:
+def test_cluster_feature_level_never_decreases(store: KeyValueStore) -> None:
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     before = state(store)[2:]
 
@@ -390,7 +390,7 @@ def test_entry_that_only_a_newer_version_knows_is_not_applied(
 # ---- On disk -----------------------------------------------------------------------------------
 
 
-def test_state_at_level_1_has_the_file_format_that_0_1_0_reads(tmp_path: Path) -> None:
+def test_snapshot_at_feature_level_1_uses_the_file_format_of_0_1_0(tmp_path: Path) -> None:
     """It may be sent to a follower that is not upgraded yet, or the node may be downgraded."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"1")
@@ -407,7 +407,7 @@ def test_state_at_level_1_has_the_file_format_that_0_1_0_reads(tmp_path: Path) -
     assert LEVEL_1.hash == 0
 
 
-def test_state_of_a_newer_release_is_refused_with_its_version(
+def test_snapshot_of_a_newer_release_is_rejected_naming_its_format_version(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To read it as far as possible would lose the rest."""
@@ -431,7 +431,7 @@ NEW_WRITES = [
 ]
 
 
-def test_write_when_the_node_has_just_started_then_waits_for_what_was_agreed_on(
+def test_first_write_after_startup_waits_until_the_feature_level_is_known(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until its log is applied, it does not know what all members know."""
@@ -454,7 +454,7 @@ def test_write_when_the_node_has_just_started_then_waits_for_what_was_agreed_on(
     assert len(waits) == 1
 
 
-def test_session_when_opened_before_there_is_a_primary_then_has_an_id(
+def test_session_open_sent_before_an_election_returns_a_session_id(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Meanwhile the node learns what was agreed on: another id is due then than at level 1."""
@@ -475,7 +475,7 @@ def test_session_when_opened_before_there_is_a_primary_then_has_an_id(
     assert client.file.readline().startswith(b":")
 
 
-def test_write_when_the_node_does_not_lead_then_the_client_is_redirected(
+def test_newly_started_follower_redirects_writes_instead_of_reporting_an_upgrade(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A secondary that has just started must not report an upgrade when there is none."""
@@ -494,7 +494,7 @@ def test_write_when_the_node_does_not_lead_then_the_client_is_redirected(
         assert client.file.readline() == b"-MOVED 7629 10.0.0.2:6379\r\n"
 
 
-def test_write_when_not_all_members_know_it_then_is_refused(server: TCPServer) -> None:
+def test_write_is_rejected_until_every_member_supports_the_command(server: TCPServer) -> None:
     """During an upgrade. In a transaction, and in another database, too."""
     client = RawClient(server)
     for lines in (["GETEX k"], ["SELECT 1", "SET k v"], ["SELECT 0", "MULTI", "SET k v", "EXEC"]):

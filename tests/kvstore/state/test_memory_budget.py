@@ -30,14 +30,12 @@ MIB = 1 << 20
     ("limit_mib", "data_mib"),
     [(0, 0), (1, 1), (82, 82), (98, 84), (160, 94), (1024, 904), (65536, 65416)],
 )
-def test_data_bytes_max_when_a_limit_is_given_is_what_the_process_leaves(
-    limit_mib: int, data_mib: int
-) -> None:
+def test_data_limit_is_maxmemory_minus_the_process_overhead(limit_mib: int, data_mib: int) -> None:
     """A limit that is too small for a process counts the data alone, as it always did."""
     assert data_bytes_max(limit_mib * MIB) == data_mib * MIB
 
 
-def test_data_bytes_max_grows_with_the_limit_and_is_at_least_that_of_0_8_0() -> None:
+def test_data_limit_grows_with_maxmemory_and_is_no_lower_than_in_0_8_0() -> None:
     def released(limit: int) -> int:
         left = limit - 56 * MIB - min(64 * MIB, limit // 16)
         return left if left >= limit // 4 else limit
@@ -50,7 +48,7 @@ def test_data_bytes_max_grows_with_the_limit_and_is_at_least_that_of_0_8_0() -> 
 
 
 @pytest.mark.parametrize("limit_mib", [256, 1024, 65536])
-def test_buffers_when_a_limit_is_given_each_get_a_small_share(limit_mib: int) -> None:
+def test_each_internal_buffer_gets_a_small_share_of_maxmemory(limit_mib: int) -> None:
     limit = limit_mib * MIB
 
     assert 3 * memory_budget.cache_bytes(limit) <= limit // 16
@@ -59,13 +57,13 @@ def test_buffers_when_a_limit_is_given_each_get_a_small_share(limit_mib: int) ->
     assert memory_budget.save_bytes_max(limit) == limit // 32
 
 
-def test_buffers_when_there_is_no_limit_keep_their_full_size() -> None:
+def test_internal_buffers_keep_their_full_size_without_maxmemory() -> None:
     assert memory_budget.cache_bytes(0) == 64 * MIB
     assert memory_budget.log_cache_bytes(0) == 16 * MIB
     assert memory_budget.requests_bytes_max(0) == 0
 
 
-def test_needed_bytes_are_a_quarter_above_the_limit_as_the_manual_says() -> None:
+def test_estimated_peak_memory_is_a_quarter_above_maxmemory() -> None:
     assert peak_bytes(192 * MIB) == 240 * MIB
 
 
@@ -81,7 +79,7 @@ def test_needed_bytes_are_a_quarter_above_the_limit_as_the_manual_says() -> None
         (64, 120, ["limits only the data", "need up to 124 MiB"]),
     ],
 )
-def test_memory_warnings_when_a_limit_does_not_fit_say_so(
+def test_node_warns_if_maxmemory_is_too_small_or_too_large_for_the_host(
     limit_mib: int, host_mib: int, says: list[str]
 ) -> None:
     warnings = list(memory_warnings(limit_mib * MIB, host_mib * MIB))
@@ -91,7 +89,7 @@ def test_memory_warnings_when_a_limit_does_not_fit_say_so(
 
 
 @pytest.mark.parametrize(("number", "meant"), [(2, "2gb"), (512, "512mb"), (16384, "16384mb")])
-def test_memory_warnings_when_the_unit_is_missing_then_guess_it(number: int, meant: str) -> None:
+def test_warning_for_maxmemory_without_a_unit_suggests_a_unit(number: int, meant: str) -> None:
     (warning,) = memory_warnings(number, 1024 * MIB)
 
     assert f"only {number} bytes" in warning
@@ -111,7 +109,7 @@ def test_memory_warnings_when_the_unit_is_missing_then_guess_it(number: int, mea
         (None, {}, None),
     ],
 )
-def test_memory_of_host_when_a_group_has_less_is_the_least(
+def test_process_memory_limit_is_the_lowest_of_cgroup_limits_and_physical_memory(
     tmp_path: Path, own: str | None, limits: dict[str, str], mib: int | None
 ) -> None:
     """Containers and systemd's services have such groups; None stands for the whole host."""
@@ -129,7 +127,9 @@ def test_memory_of_host_when_a_group_has_less_is_the_least(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("value_bytes", [100, 100_000])
-def test_max_memory_when_a_node_is_full_bounds_the_process(value_bytes: int) -> None:
+def test_process_memory_stays_within_125_percent_of_maxmemory_across_a_restart(
+    value_bytes: int,
+) -> None:
     """A container a quarter larger than --max-memory holds a full node, also after a restart."""
     with Cluster("--max-memory", "160mb", nodes=1, forks=False) as cluster:
         fill(cluster, value_bytes)
@@ -142,7 +142,7 @@ def test_max_memory_when_a_node_is_full_bounds_the_process(value_bytes: int) -> 
 
 
 @pytest.mark.cluster
-def test_max_memory_when_many_clients_write_large_values_bounds_every_node() -> None:
+def test_maxmemory_bounds_every_nodes_process_under_concurrent_large_writes() -> None:
     """Sessions at the primary and at a secondary, then values of 2 MiB, from 32 connections."""
     limit_mib, largest_mib = 160, 2
     values = random.Random(1).randbytes(largest_mib * MIB)

@@ -62,7 +62,7 @@ def log() -> Log:
     return Log()
 
 
-def test_writes_stop_when_the_log_says_so_then_go_on_when_their_time_has_come(log: Log) -> None:
+def test_migration_pause_rejects_writes_until_its_deadline(log: Log) -> None:
     assert log.migrate(MigrationState(100).encode()) == 1
 
     assert isinstance(log.do(b"INCR", b"k", now_ms=99), WritesPausedError)
@@ -70,7 +70,7 @@ def test_writes_stop_when_the_log_says_so_then_go_on_when_their_time_has_come(lo
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
-def test_writes_stop_then_no_later_one_is_answered_before_it_is_done() -> None:
+def test_migration_pause_entry_is_flagged_as_able_to_reject_later_async_writes() -> None:
     """Raft asks for this with ``--replication async``. The version is as long as any."""
     stop = encode_payload(
         2**60, [b"SYSTEM", MIGRATION_KEY, b"%d" % 2**64, MigrationState(2**60).encode()]
@@ -79,7 +79,7 @@ def test_writes_stop_then_no_later_one_is_answered_before_it_is_done() -> None:
     assert not StoreMachine.may_refuse_others(mock.Mock(), encode_payload(1, [b"SET", b"a", b"b"]))
 
 
-def test_keys_move_when_the_stop_has_ended_then_they_stay(log: Log) -> None:
+def test_migration_cannot_finish_after_its_write_pause_has_expired(log: Log) -> None:
     """Else what was written since would be lost."""
     log.migrate(MigrationState(100).encode())
     version = b"%d" % log.store.system_version(MIGRATION_KEY)
@@ -88,7 +88,7 @@ def test_keys_move_when_the_stop_has_ended_then_they_stay(log: Log) -> None:
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
-def test_keys_have_moved_then_nobody_reads_or_writes_them_here(log: Log) -> None:
+def test_migrated_store_rejects_reads_and_writes_until_the_migration_is_undone(log: Log) -> None:
     log.migrate(MOVED)
 
     assert isinstance(log.do(b"INCR", b"k", now_ms=10**9), MovedAwayError)
@@ -97,7 +97,7 @@ def test_keys_have_moved_then_nobody_reads_or_writes_them_here(log: Log) -> None
     assert log.do(b"INCR", b"k") == 2
 
 
-def test_writes_have_stopped_then_expired_keys_go_all_the_same(log: Log) -> None:
+def test_expired_keys_are_purged_during_a_migration_pause(log: Log) -> None:
     log.do(b"SET", b"soon", b"x", b"PX", b"10")
     log.migrate(MigrationState(100).encode())
     ((key, deadline),) = log.store.expired_keys(50, 10)
@@ -107,7 +107,7 @@ def test_writes_have_stopped_then_expired_keys_go_all_the_same(log: Log) -> None
     assert len(log.store) == 1
 
 
-def test_writes_have_stopped_then_scripts_run_again(log: Log) -> None:
+def test_script_write_during_a_migration_pause_gets_a_retry_instead_of_an_error(log: Log) -> None:
     """No reply reports that to them. An error would look as if they had written."""
     log.migrate(MigrationState(100).encode())
     write = [(NO_ENVELOPE, [b"INCR", b"k"])]
@@ -118,7 +118,7 @@ def test_writes_have_stopped_then_scripts_run_again(log: Log) -> None:
     assert log.get() == b"1"
 
 
-def test_writes_have_stopped_then_functions_stay_as_they_are(log: Log) -> None:
+def test_function_libraries_cannot_change_during_a_migration_pause(log: Log) -> None:
     """They move too."""
     log.migrate(MigrationState(100).encode())
 
@@ -126,7 +126,7 @@ def test_writes_have_stopped_then_functions_stay_as_they_are(log: Log) -> None:
     assert log.do(b"SYSTEM", LIBRARIES, b"0", b"x", now_ms=100) == 1
 
 
-def test_data_begins_a_new_life_after_the_keys_have_moved_then_they_are_served(log: Log) -> None:
+def test_cluster_restored_from_a_migrated_store_serves_its_keys_again(log: Log) -> None:
     """As in a cluster that was restored from a backup."""
     log.migrate(MOVED)
 
@@ -135,7 +135,7 @@ def test_data_begins_a_new_life_after_the_keys_have_moved_then_they_are_served(l
     assert log.get() == b"1"
 
 
-def test_state_is_loaded_after_the_keys_have_moved_then_they_have_still(log: Log) -> None:
+def test_migrated_status_survives_a_snapshot_load(log: Log) -> None:
     log.migrate(MOVED)
     flush = log.store.begin_flush()
     rows = {
@@ -149,7 +149,7 @@ def test_state_is_loaded_after_the_keys_have_moved_then_they_have_still(log: Log
     assert isinstance(loaded.migrated_error, MovedAwayError)
 
 
-def test_shards_lack_a_slot_then_they_are_refused() -> None:
+def test_migration_rejects_a_shard_map_with_unassigned_slots() -> None:
     assert parse_shards(json.dumps(SHARDS[::-1]).encode()) == SHARDS
     for wrong in (SHARDS[:1], SHARDS[1:], [], 5, [[0, 16383, []]]):
         with pytest.raises(ValueError, match=r"is not assigned|expected|unpack"):
@@ -172,7 +172,7 @@ def migrate(client: Any) -> None:
     client.execute_command("HANDOVER", "FINISH", stop, json.dumps(SHARDS))
 
 
-def test_keys_have_moved_then_clients_learn_where_each_one_is(client: Any) -> None:
+def test_migrated_cluster_redirects_clients_to_the_target_with_moved(client: Any) -> None:
     migrate(client)
 
     for request in (["GET", "k1"], ["SET", "k1", 2], ["EVAL", "return 1", 1, "k1"]):
@@ -186,7 +186,7 @@ def test_keys_have_moved_then_clients_learn_where_each_one_is(client: Any) -> No
 
 
 @pytest.mark.parametrize("name", ["GET", "STRLEN", "INCR"])
-def test_keys_have_moved_then_no_other_node_is_needed_to_say_so(
+def test_migrated_node_answers_moved_without_a_quorum(
     node: PromptNode, client: Any, name: str
 ) -> None:
     """The old nodes are shut down one by one, and the last one has no majority."""
@@ -199,7 +199,7 @@ def test_keys_have_moved_then_no_other_node_is_needed_to_say_so(
     assert not read.called
 
 
-def test_keys_have_moved_then_exec_fails_whole(client: Any) -> None:
+def test_exec_after_a_migration_fails_with_a_top_level_moved(client: Any) -> None:
     """Clients follow a redirect only if it is not nested in another reply."""
     migrate(client)
 
@@ -210,7 +210,7 @@ def test_keys_have_moved_then_exec_fails_whole(client: Any) -> None:
             pipeline.execute(raise_on_error=False)
 
 
-def test_keys_have_moved_then_all_maps_of_the_slots_agree(client: Any) -> None:
+def test_cluster_nodes_shards_and_info_describe_the_target_after_a_migration(client: Any) -> None:
     """Also if a master has several ranges, as after any resharding. Lettuce looks for "myself"."""
     one, other, replica = (["10.0.0.1", 7000 + n, f"{n}" * 40] for n in range(3))
     shards = [[0, 99, [one]], [100, 100, [other, replica]], [101, SLOTS - 1, [one]]]
@@ -233,7 +233,7 @@ def test_keys_have_moved_then_all_maps_of_the_slots_agree(client: Any) -> None:
         client.cluster("REPLICAS", replica[2])
 
 
-def test_keys_return_then_they_are_as_they_were(client: Any) -> None:
+def test_handover_return_serves_migrated_keys_again_unchanged(client: Any) -> None:
     migrate(client)
 
     assert client.execute_command("HANDOVER", "READ", "k", "none")[1:] == [
@@ -246,7 +246,7 @@ def test_keys_return_then_they_are_as_they_were(client: Any) -> None:
     assert client.incr("k") == 2
 
 
-def test_stop_ends_then_it_takes_no_moved_keys_back(client: Any) -> None:
+def test_handover_end_does_not_undo_a_finished_migration(client: Any) -> None:
     """The target may have been written by then."""
     migrate(client)
 
@@ -256,7 +256,7 @@ def test_stop_ends_then_it_takes_no_moved_keys_back(client: Any) -> None:
         client.get("k")
 
 
-def test_migration_ends_when_writes_go_on_then_it_is_refused(client: Any) -> None:
+def test_handover_finish_is_rejected_after_writes_have_resumed(client: Any) -> None:
     stop = client.execute_command("HANDOVER", "STOP", 10_000)
     client.execute_command("HANDOVER", "END")
     with pytest.raises(redis.ResponseError, match="more writes in the meantime"):
@@ -265,7 +265,7 @@ def test_migration_ends_when_writes_go_on_then_it_is_refused(client: Any) -> Non
     assert client.incr("k") == 2
 
 
-def test_migration_ends_in_the_stop_of_another_one_then_it_is_refused(client: Any) -> None:
+def test_handover_finish_is_rejected_with_the_id_of_an_earlier_write_pause(client: Any) -> None:
     """Writes went on between the two."""
     stop = client.execute_command("HANDOVER", "STOP", 9_000)
     client.execute_command("HANDOVER", "END")
@@ -276,7 +276,7 @@ def test_migration_ends_in_the_stop_of_another_one_then_it_is_refused(client: An
         client.execute_command("HANDOVER", "FINISH", stop, json.dumps(SHARDS))
 
 
-def test_stop_has_ended_and_nobody_has_written_then_the_next_one_begins(
+def test_handover_stop_succeeds_after_an_earlier_write_pause_has_expired(
     clock: SteppedClock, client: Any
 ) -> None:
     """As after a command that was killed."""
@@ -286,14 +286,14 @@ def test_stop_has_ended_and_nobody_has_written_then_the_next_one_begins(
     assert client.execute_command("HANDOVER", "STOP", 10_000) > first
 
 
-def test_keys_have_moved_then_writes_do_not_stop_again(client: Any) -> None:
+def test_handover_stop_is_rejected_after_a_finished_migration(client: Any) -> None:
     migrate(client)
 
     with pytest.raises(redis.ResponseError, match="moved already"):
         client.execute_command("HANDOVER", "STOP", 10_000)
 
 
-def test_members_do_not_know_migrations_yet_then_the_first_request_says_so(
+def test_handover_is_rejected_until_every_member_supports_migration(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, MIGRATION_LEVEL - 1)
@@ -301,7 +301,7 @@ def test_members_do_not_know_migrations_yet_then_the_first_request_says_so(
         client.execute_command("HANDOVER", "SHOW")
 
 
-def test_keys_change_then_the_names_are_reported_once(client: Any) -> None:
+def test_handover_changed_lists_each_key_modified_since_a_revision_once(client: Any) -> None:
     def changed(since: int) -> tuple[int, int, list[str]]:
         known, revision, keys = client.execute_command("HANDOVER", "CHANGED", since)
         return known, revision, sorted(keys)
@@ -319,7 +319,7 @@ def test_keys_change_then_the_names_are_reported_once(client: Any) -> None:
     assert changed(0)[0] == begin, "what was before is not known"
 
 
-def test_flush_of_too_many_keys_to_list_then_earlier_changes_are_unknown(
+def test_large_flushall_resets_the_changed_key_history_of_a_migration(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration_changes, "EMPTIED_NAMES_MAX", 1)
@@ -331,7 +331,7 @@ def test_flush_of_too_many_keys_to_list_then_earlier_changes_are_unknown(
     assert client.execute_command("HANDOVER", "CHANGED", begin) == [begin + 1, begin + 1, []]
 
 
-def test_more_keys_change_than_a_node_records_then_it_still_knows_the_newest(
+def test_changed_key_history_of_a_migration_keeps_the_newest_keys_on_overflow(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a long migration would restart again and again: the caller has the older ones."""

@@ -54,7 +54,7 @@ def shared_trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTrio]
 # ---- Entries and states ------------------------------------------------------------------------
 
 
-def test_write_when_the_store_does_not_know_its_command_then_it_names_it_and_applies_no_more(
+def test_leader_halts_and_steps_down_on_a_committed_unknown_command(
     make_trio: Callable[..., StoreTrio],
 ) -> None:
     """They are committed but never applied here, so waiting for them would not help."""
@@ -68,7 +68,7 @@ def test_write_when_the_store_does_not_know_its_command_then_it_names_it_and_app
     assert leader.holds("k") is None
 
 
-def test_restart_with_a_version_below_the_level_of_the_state_then_it_says_so_and_does_not_lead(
+def test_node_downgraded_below_the_clusters_feature_level_does_not_campaign(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log may no longer have the entry that raised the level, but the state records it too."""
@@ -89,7 +89,7 @@ def test_restart_with_a_version_below_the_level_of_the_state_then_it_says_so_and
     assert trio.leader().status.trouble == ""
 
 
-def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_readers_come_between(
+def test_slow_log_entry_neither_blocks_reads_nor_causes_an_election(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One entry may hold many commands, and each of them may be slow."""
@@ -118,7 +118,7 @@ def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_r
     assert leader.node.is_leader
 
 
-def test_hash_check_when_a_secondarys_store_differs_then_its_hash_shows_it(
+def test_state_hash_check_detects_a_diverged_follower(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Promise G6. ``tests/raft/test_node.py`` has what the nodes do then."""
@@ -156,7 +156,7 @@ def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
 
 
 @pytest.mark.usefixtures("believed")
-def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
+def test_join_is_rejected_if_the_name_or_address_belongs_to_another_member(
     shared_trio: StoreTrio,
 ) -> None:
     """A new member under an old name has lost what the old one had voted and acknowledged (T12).
@@ -195,7 +195,7 @@ def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
         (6, b"x"),
     ],
 )
-def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
+def test_join_with_a_malformed_name_id_or_address_is_rejected(
     shared_trio: StoreTrio, position: int, arg: bytes
 ) -> None:
     """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""
@@ -209,7 +209,7 @@ def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
     assert len(leader.status.members) == 3
 
 
-def test_add_member_when_it_is_not_found_where_it_says_then_the_error_says_so(
+def test_join_is_rejected_if_the_leader_cannot_reach_the_advertised_address(
     shared_trio: StoreTrio,
 ) -> None:
     """No primary could reach it. The refusal is temporary: a firewall may be opened meanwhile."""
@@ -225,7 +225,7 @@ def test_add_member_when_it_is_not_found_where_it_says_then_the_error_says_so(
     assert len(leader.status.members) == 3
 
 
-def test_add_member_when_it_is_of_version_0_1_0_then_it_is_let_in_if_all_work_at_its_level(
+def test_node_of_version_0_1_0_may_join_only_at_feature_level_1(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While that one joins, the system accepts connections for it, and nobody answers.
@@ -248,7 +248,7 @@ def test_add_member_when_it_is_of_version_0_1_0_then_it_is_let_in_if_all_work_at
 
 
 @pytest.mark.usefixtures("believed")
-def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_in(
+def test_join_is_not_confirmed_before_the_membership_change_commits(
     make_trio: Callable[..., StoreTrio],
 ) -> None:
     """It may yet be taken back, and the newcomer would wait for a cluster that knows nothing."""
@@ -266,7 +266,7 @@ def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_i
     assert isinstance(first.exception(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
 
 
-def test_member_when_it_comes_back_at_another_address_then_all_follow_it_there(
+def test_member_restarted_at_a_new_address_keeps_replicating(
     make_trio: Callable[..., StoreTrio],
 ) -> None:
     """It says where it is when it dials; its peers must not go on dialling where it was."""

@@ -97,7 +97,7 @@ class World:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
-def test_expiries_and_locks_when_power_fails_repeatedly_then_both_keep_their_time(
+def test_absolute_expiries_and_lock_ttls_stay_correct_across_power_failures(
     seed: int,
 ) -> None:
     """An absolute expiry follows the true time once the clocks are right. No lock ends early."""

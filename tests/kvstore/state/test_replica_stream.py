@@ -19,7 +19,7 @@ def _keeps_little(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_stream_reads_any_part_when_it_is_still_kept() -> None:
+def test_replication_backlog_is_readable_from_every_retained_offset() -> None:
     """From every offset, however the parts were cut; None from before the first one that is there."""
     rng = Random(1)
     stream, data = ReplicaStream(b"id"), b""
@@ -38,7 +38,7 @@ def test_stream_reads_any_part_when_it_is_still_kept() -> None:
             assert stream.read(at, 1000) == data[at:]
 
 
-def test_stream_keeps_more_when_a_replica_waits_for_it_but_not_without_end() -> None:
+def test_replication_backlog_grows_for_a_slow_replica_up_to_a_limit() -> None:
     stream = ReplicaStream(b"id")
     stream.set_replica_offset("slow", 0)
     for _ in range(9):
@@ -50,7 +50,7 @@ def test_stream_keeps_more_when_a_replica_waits_for_it_but_not_without_end() -> 
     assert not stream.can_resume_at(0)
 
 
-def test_stream_keeps_less_when_the_node_may_take_little_memory() -> None:
+def test_replication_backlog_shrinks_under_a_low_memory_limit() -> None:
     stream = ReplicaStream(b"id")
     stream.limit_memory(160)  # a 16th, and a quarter for a replica that waits
     for _ in range(4):
@@ -66,7 +66,7 @@ def test_stream_keeps_less_when_the_node_may_take_little_memory() -> None:
     assert not stream.can_resume_at(30)
 
 
-def test_stream_lets_go_when_the_replica_has_gone() -> None:
+def test_replication_backlog_is_trimmed_after_a_slow_replica_disconnects() -> None:
     stream = ReplicaStream(b"id")
     stream.set_replica_offset("slow", 0)
     stream.append(b"x" * 10)
@@ -78,7 +78,7 @@ def test_stream_lets_go_when_the_replica_has_gone() -> None:
     assert not stream.can_resume_at(0)
 
 
-def test_loaded_stream_goes_on_as_the_saved_one_with_its_last_bytes() -> None:
+def test_tail_of_the_replication_backlog_survives_save_and_load() -> None:
     stream = ReplicaStream(b"id")
     for number in range(10):
         stream.append(b"%010d" % number)
@@ -93,7 +93,7 @@ def test_loaded_stream_goes_on_as_the_saved_one_with_its_last_bytes() -> None:
     assert not loaded.can_resume_at(0)
 
 
-def test_heartbeat_is_a_part_of_the_stream() -> None:
+def test_heartbeat_appears_as_ping_in_the_replication_stream() -> None:
     stream = ReplicaStream(b"id")
     stream.append_heartbeat(StreamOffsetChecksum())
 
@@ -101,7 +101,7 @@ def test_heartbeat_is_a_part_of_the_stream() -> None:
 
 
 @pytest.mark.parametrize("other", [b"SET b 1", b"SET a 12", b""])
-def test_heartbeat_shows_a_fault_when_the_proposer_had_other_bytes(other: bytes) -> None:
+def test_heartbeat_checksum_detects_a_diverged_replication_stream(other: bytes) -> None:
     """At the heartbeat after the one that follows on the difference."""
     proposer, node = ReplicaStream(b"id"), ReplicaStream(b"id")
     proposer.append(b"SET a 1")

@@ -110,7 +110,7 @@ def test_loaded_store_equals_the_saved_one_in_every_field(stores):
     assert [*differences(*stores, "store", set())] == []
 
 
-def test_every_field_of_the_store_takes_part_in_the_comparison(stores):
+def test_save_and_load_fixture_sets_every_field_of_the_store(stores):
     """A field that keeps its initial value in ``fill`` would be equal even if it were lost."""
     saved, new = fields_of(stores[0]), fields_of(KeyValueStore())
 
@@ -125,13 +125,13 @@ def test_every_field_of_the_store_takes_part_in_the_comparison(stores):
     assert unchanged == ["parts", "_unloaded_count"]
 
 
-def test_lost_field_is_found(stores):
+def test_save_and_load_comparison_detects_a_lost_field(stores):
     stores[0].sessions.batches.new_field = 1
 
     assert [*differences(*stores, "store", set())] == ["store.sessions.batches.new_field"]
 
 
-def test_attached_store_refers_to_nothing_of_its_former_local_state(stores):
+def test_loaded_store_uses_the_watches_and_blocked_keys_of_the_node_it_is_attached_to(stores):
     store, local = stores[1], LocalState()
 
     store.attach(local)

@@ -97,7 +97,7 @@ def node() -> Node:
         ("SET k x", "INCR k", "BAD_REQUEST value is not an integer or out of range"),
     ],
 )
-def test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else(
+def test_retried_session_write_returns_the_cached_reply_and_changes_nothing(
     node: Node, before: str, line: str, reply: Reply
 ) -> None:
     """A command of any kind is done once; an error of its own is an answer like any other."""
@@ -110,7 +110,7 @@ def test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else(
     assert (node.store.state_hash, node.store.memory_bytes, node.get(b"k")) == done
 
 
-def test_cas_when_it_comes_again_after_it_succeeded_then_has_succeeded(node: Node) -> None:
+def test_retried_cas_returns_its_original_result(node: Node) -> None:
     """Executed again, it would find its own write and reply MISMATCH."""
     version = node.do(1, "CAS k 0 x")
 
@@ -122,7 +122,7 @@ def test_cas_when_it_comes_again_after_it_succeeded_then_has_succeeded(node: Nod
     assert node.get(b"k") is None
 
 
-def test_mismatch_when_it_comes_again_then_still_reports_the_version_it_had_found(
+def test_retried_cas_mismatch_reports_the_originally_found_version(
     node: Node,
 ) -> None:
     """The answer is kept whole, not just its text."""
@@ -140,7 +140,7 @@ def test_mismatch_when_it_comes_again_then_still_reports_the_version_it_had_foun
 # ---- What is forgotten ---------------------------------------------------------------------------
 
 
-def test_answers_when_the_client_has_them_then_are_forgotten_and_never_done_again(
+def test_session_frees_acknowledged_replies_and_rejects_late_duplicates(
     node: Node,
 ) -> None:
     """first-unanswered frees the answers before it; a late copy of those is refused, not done."""
@@ -158,7 +158,7 @@ def test_answers_when_the_client_has_them_then_are_forgotten_and_never_done_agai
     assert node.store.memory_bytes < base + 1000
 
 
-def test_first_unanswered_when_an_old_one_comes_late_then_does_not_go_back(node: Node) -> None:
+def test_acknowledged_sequence_number_of_a_session_never_moves_back(node: Node) -> None:
     """Connections overtake each other: what is forgotten stays so."""
     node.do(5, "INCR n", first=5)
 
@@ -166,7 +166,7 @@ def test_first_unanswered_when_an_old_one_comes_late_then_does_not_go_back(node:
     assert str(node.do(4, "INCR n", first=2)).startswith("FORGOTTEN")
 
 
-def test_first_unanswered_when_it_jumps_far_then_costs_no_time(node: Node) -> None:
+def test_session_handles_a_huge_jump_of_the_acknowledged_sequence_number(node: Node) -> None:
     """Answers are forgotten by the number that there is, not by the number that could have been."""
     node.do(1, "INCR n")
 
@@ -174,7 +174,9 @@ def test_first_unanswered_when_it_jumps_far_then_costs_no_time(node: Node) -> No
 
 
 @pytest.mark.parametrize("level", [1, PROGRAM.level])
-def test_answer_when_too_large_to_keep_then_is_given_once(node: Node, level: int) -> None:
+def test_retry_of_a_write_whose_reply_was_too_large_to_cache_is_rejected(
+    node: Node, level: int
+) -> None:
     """A session keeps a bounded amount; what was done is still never done again."""
     node.write(b"LEVEL", b"%d" % level, b"test")
     node.write(b"SESSION", b"OPEN", b"77")
@@ -187,7 +189,7 @@ def test_answer_when_too_large_to_keep_then_is_given_once(node: Node, level: int
     assert node.store.memory_bytes < base
 
 
-def test_answers_when_too_many_to_keep_then_the_later_ones_are_given_once(node: Node) -> None:
+def test_session_stops_caching_replies_at_its_size_limit(node: Node) -> None:
     """The limit is for all answers of a session that are unanswered."""
     value = b"x" * (ANSWERS_BYTES_MAX // 2 - 100)
     for key in (b"a", b"b", b"c"):
@@ -211,7 +213,7 @@ def test_answers_when_too_many_to_keep_then_the_later_ones_are_given_once(node: 
         "SADD z wrong-type",
     ],
 )
-def test_answer_with_elements_comes_again_in_the_same_form(line: str) -> None:
+def test_cached_array_reply_is_encoded_exactly_like_the_original(line: str) -> None:
     """Unless it is too large to keep."""
     store = new_store()
     write_lines(store, "SESSION OPEN 7", "ZADD z 1 a 2 b", "XADD x 1-1 f v", "RPUSH l a b")
@@ -227,7 +229,7 @@ def test_answer_with_elements_comes_again_in_the_same_form(line: str) -> None:
         assert encode_reply(again) == encode_reply(first)
 
 
-def test_serials_when_too_far_ahead_then_have_to_wait(node: Node) -> None:
+def test_session_write_too_far_ahead_of_the_acknowledged_ones_gets_busy(node: Node) -> None:
     """BUSY is definite: not done, and the same serial may come again once others are answered."""
     assert node.do(SERIALS_MAX, "INCR n") == 1
 
@@ -239,7 +241,7 @@ def test_serials_when_too_far_ahead_then_have_to_wait(node: Node) -> None:
 # ---- When a session ends -------------------------------------------------------------------------
 
 
-def test_session_when_closed_or_never_opened_then_is_an_explicit_error(node: Node) -> None:
+def test_write_in_a_closed_or_unknown_session_is_rejected(node: Node) -> None:
     """Never "treat as new": what it had done would be done again."""
     node.do(1, "INCR n")
     assert node.write(b"SESSION", b"CLOSE", b"%d" % node.session) == 1
@@ -251,7 +253,7 @@ def test_session_when_closed_or_never_opened_then_is_an_explicit_error(node: Nod
     assert node.get(b"n") == b"1"
 
 
-def test_session_when_its_time_is_over_by_the_log_then_is_gone(node: Node) -> None:
+def test_idle_session_expires_by_log_timestamps(node: Node) -> None:
     """An hour after its last new write, by log timestamps; a retry does not count as use."""
     node.now_ms += 1000
     node.do(1, "INCR n")
@@ -262,7 +264,7 @@ def test_session_when_its_time_is_over_by_the_log_then_is_gone(node: Node) -> No
     assert str(node.do(1, "INCR n")).startswith("NO_SESSION")
 
 
-def test_session_when_used_in_time_then_lives_on(node: Node) -> None:
+def test_new_write_renews_the_ttl_of_its_session(node: Node) -> None:
     """Each new write gives it another hour; others expire by the timestamp of any entry."""
     idle = node.open()
     node.now_ms += SESSION_TTL_MS - 1
@@ -276,7 +278,7 @@ def test_session_when_used_in_time_then_lives_on(node: Node) -> None:
     assert str(node.do(1, "INCR n", session=idle)).startswith("NO_SESSION")
 
 
-def test_session_when_a_timestamp_goes_back_then_does_not_come_back(node: Node) -> None:
+def test_expired_session_stays_expired_if_timestamps_go_back(node: Node) -> None:
     """The latest timestamp counts, whichever primary's clock gave it."""
     node.now_ms += SESSION_TTL_MS
     node.write(b"SET", b"k", b"1")
@@ -287,7 +289,7 @@ def test_session_when_a_timestamp_goes_back_then_does_not_come_back(node: Node) 
     assert node.do(1, "INCR n", session=fresh) == 1
 
 
-def test_sessions_when_too_many_then_the_one_unused_for_longest_goes(
+def test_least_recently_used_session_is_evicted_at_the_count_limit(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Opening never fails, and what is in use stays."""
@@ -303,7 +305,7 @@ def test_sessions_when_too_many_then_the_one_unused_for_longest_goes(
     assert [node.do(1, "INCR n", session=one) for one in (third, fourth)] == [2, 3]
 
 
-def test_sessions_when_they_take_too_much_memory_then_the_one_unused_for_longest_goes(
+def test_least_recently_used_session_is_evicted_at_the_memory_limit(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ten thousand sessions of a mebibyte each would be a way to fill a node."""
@@ -320,7 +322,7 @@ def test_sessions_when_they_take_too_much_memory_then_the_one_unused_for_longest
 
 
 @pytest.mark.parametrize("uses", [["OPEN 9", "OPEN 5"], ["DO 9 1 1 INCR n", "DO 5 1 1 INCR n"]])
-def test_sessions_when_a_transaction_uses_several_then_a_restart_keeps_their_order(
+def test_lru_order_of_sessions_used_in_one_transaction_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uses: list[str]
 ) -> None:
     """Otherwise the restarted node lets go of another one than the others do, and stops serving."""
@@ -354,7 +356,7 @@ def test_sessions_when_a_transaction_uses_several_then_a_restart_keeps_their_ord
         ),
     ],
 )
-def test_fault_when_it_is_in_the_log_then_it_is_not_applied(node: Node, line: str) -> None:
+def test_malformed_session_command_in_the_log_is_not_applied(node: Node, line: str) -> None:
     """Such requests are refused earlier: a primary that logged one runs a newer version."""
     with pytest.raises(NewerProgramNeededError):
         node.write(*to_argv(line))
@@ -365,7 +367,7 @@ def test_fault_when_it_is_in_the_log_then_it_is_not_applied(node: Node, line: st
 # ---- Memory -------------------------------------------------------------------------------------
 
 
-def test_memory_bytes_when_all_sessions_are_gone_is_zero_again(node: Node) -> None:
+def test_memory_estimate_returns_to_zero_after_all_sessions_end(node: Node) -> None:
     """The estimate is kept by adding and taking away, and nothing is lost on the way."""
     other = node.open()
     for serial in range(1, 20):
@@ -403,7 +405,7 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
 
 @pytest.mark.proof
 @pytest.mark.parametrize("answers", [1, 30])
-def test_memory_when_ten_thousand_sessions_are_open_is_well_estimated(answers: int) -> None:
+def test_memory_estimate_for_10000_sessions_is_within_20_percent_of_rss(answers: int) -> None:
     """The estimate that --max-memory and the sessions' limit use is close to the process' memory."""
     run = subprocess.run(
         [sys.executable, "-c", MEMORY_PROGRAM.replace("ANSWERS", str(answers))],

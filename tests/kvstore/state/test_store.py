@@ -333,7 +333,7 @@ def expectation(text: str) -> object:
 
 
 @pytest.mark.parametrize("steps", [b[1:] for b in BLOCKS], ids=[b[0][2:] for b in BLOCKS])
-def test_command_when_said_is_answered_as_redis_does(node: Node, steps: list[str]) -> None:
+def test_store_replies_to_commands_as_redis_does(node: Node, steps: list[str]) -> None:
     """Every command answers as its documentation and a Redis server say."""
     for step in steps:
         line, answer = step.split(" -> ")
@@ -343,7 +343,7 @@ def test_command_when_said_is_answered_as_redis_does(node: Node, steps: list[str
         assert node.store.state_hash == node.store.recompute_state_hash(), line
 
 
-def test_cas_when_refused_reports_the_current_version(node: Node) -> None:
+def test_failed_cas_reports_the_current_version(node: Node) -> None:
     """A MismatchError carries the version to try again with."""
     node.write(b"SET", b"a", b"1")
 
@@ -353,9 +353,7 @@ def test_cas_when_refused_reports_the_current_version(node: Node) -> None:
     assert reply.version == 1
 
 
-def test_append_when_the_value_would_pass_512_mb_is_refused(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_append_beyond_512_mb_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A value may be as long as in Redis (proto-max-bulk-len), and no longer."""
     assert VALUE_BYTES_MAX == 512 * 1024 * 1024
     monkeypatch.setattr("kvstore.data.engine.block_strings.VALUE_BYTES_MAX", 4)
@@ -367,7 +365,7 @@ def test_append_when_the_value_would_pass_512_mb_is_refused(
     assert node.read(b"GET", b"a") == b"1234"
 
 
-def test_mget_when_the_values_are_more_than_512_mb_is_refused(node: Node) -> None:
+def test_mget_of_more_than_512_mb_is_rejected(node: Node) -> None:
     """A value that is named often enough would fill the memory, whatever it weighs itself."""
     count = 32
     value = bytes(VALUE_BYTES_MAX // count)
@@ -414,7 +412,7 @@ def test_mget_when_the_values_are_more_than_512_mb_is_refused(node: Node) -> Non
         f"PURGE a {NOW - 1}",
     ],
 )
-def test_write_when_it_changes_nothing_leaves_version_and_hash(node: Node, line: str) -> None:
+def test_no_op_write_leaves_the_key_version_and_state_hash_unchanged(node: Node, line: str) -> None:
     """A write that is refused, or has nothing to do, is not seen in the state."""
     node.do("SET a text")
     before = (node.read(b"GETS", b"a"), node.store.state_hash, node.store.memory_bytes)
@@ -428,7 +426,7 @@ def test_write_when_it_changes_nothing_leaves_version_and_hash(node: Node, line:
 # ---- The log ------------------------------------------------------------------------------------
 
 
-def test_apply_when_entries_are_not_in_order_asserts(node: Node) -> None:
+def test_applying_entries_out_of_order_raises_an_assertion(node: Node) -> None:
     """Every entry is applied once, in order: anything else is our bug and stops the node."""
     node.write(b"SET", b"a", b"1")
 
@@ -443,7 +441,7 @@ def test_apply_when_entries_are_not_in_order_asserts(node: Node) -> None:
     "data",
     [b"", b"junk", encode_payload(NOW, [b"NEWCOMMAND", b"a"]), encode_payload(NOW, [b"GET", b"a"])],
 )
-def test_apply_when_the_payload_is_no_write_raises(node: Node, data: bytes) -> None:
+def test_applying_an_entry_that_is_not_a_known_write_raises(node: Node, data: bytes) -> None:
     """Bytes that no check lets through are a newer format or damage: going on would diverge."""
     with pytest.raises(NewerProgramNeededError):
         node.store.apply(1, data)
@@ -456,7 +454,7 @@ def test_apply_when_the_payload_is_no_write_raises(node: Node, data: bytes) -> N
     "name",
     [command.name for command in COMMANDS.values() if "write" in command.flags],
 )
-def test_apply_when_the_check_refuses_the_command_raises_and_changes_nothing(
+def test_applying_a_command_with_invalid_arguments_raises_and_changes_nothing(
     node: Node, name: str
 ) -> None:
     """The primary let it in, so it knows more: an error for an answer would be another state."""
@@ -474,7 +472,7 @@ def test_apply_when_the_check_refuses_the_command_raises_and_changes_nothing(
 
 
 @pytest.mark.slow
-def test_hash_at_when_asked_knows_the_last_indexes_and_no_others(node: Node) -> None:
+def test_state_hash_history_covers_only_recent_log_indexes(node: Node) -> None:
     """The hash after each of the last 8192 entries can be asked for, older and later ones not."""
     hashes = {0: 0}
     for index in range(1, HISTORY_ENTRIES + 101):
@@ -508,7 +506,7 @@ def store_of(*rows: tuple[bytes, bytes, int, int], level: int = 1) -> KeyValueSt
     return store
 
 
-def test_state_hash_when_keys_were_written_in_another_order_is_the_same() -> None:
+def test_state_hash_does_not_depend_on_write_order() -> None:
     """Equal states have equal hashes, whatever history led there."""
     rows = [(b"k%d" % i, b"v%d" % i, i + 1, NOW + i if i % 3 else 0) for i in range(50)]
     shuffled = rows[:]
@@ -523,7 +521,7 @@ def test_state_hash_when_keys_were_written_in_another_order_is_the_same() -> Non
 
 
 @pytest.mark.parametrize("level", [1, PROGRAM.level])
-def test_state_hash_when_any_part_differs_is_another(level: int) -> None:
+def test_state_hash_covers_key_value_version_and_expiry(level: int) -> None:
     """Key, value, version and expiry all count, and none can pass for a part of its neighbour."""
     states: list[list[tuple[bytes, bytes, int, int]]] = [
         [],
@@ -543,7 +541,7 @@ def test_state_hash_when_any_part_differs_is_another(level: int) -> None:
 # ---- Expiry -------------------------------------------------------------------------------------
 
 
-def test_timestamp_when_it_goes_backwards_counts_as_the_last_one(node: Node) -> None:
+def test_store_time_does_not_go_back_with_an_older_entry_timestamp(node: Node) -> None:
     """A primary with a slower clock resurrects nothing and gives no shorter lives (promise G5)."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
@@ -584,7 +582,7 @@ def test_timestamp_when_it_goes_backwards_counts_as_the_last_one(node: Node) -> 
         ("CAS a 0 2", 2),
     ],
 )
-def test_write_when_its_key_is_due_finds_no_key(node: Node, line: str, reply: object) -> None:
+def test_write_treats_an_expired_key_as_missing(node: Node, line: str, reply: object) -> None:
     """A key whose expiry is at or before the entry's timestamp is absent for it, and is deleted."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
@@ -595,7 +593,7 @@ def test_write_when_its_key_is_due_finds_no_key(node: Node, line: str, reply: ob
     assert node.store.state_hash == node.store.recompute_state_hash()
 
 
-def test_write_when_another_key_is_due_leaves_that_one(node: Node) -> None:
+def test_write_does_not_delete_unrelated_expired_keys(node: Node) -> None:
     """An expired key stays until an entry touches it: an apply costs as much as the entry names."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 1000
@@ -605,7 +603,7 @@ def test_write_when_another_key_is_due_leaves_that_one(node: Node) -> None:
     assert len(node.store) == 2
 
 
-def test_purge_when_the_expiry_is_exactly_the_named_one_deletes(node: Node) -> None:
+def test_purge_deletes_a_key_only_if_its_expiry_matches_and_has_passed(node: Node) -> None:
     """The stored expiry must equal the named one and have passed."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
 
@@ -622,7 +620,7 @@ def test_purge_when_the_expiry_is_exactly_the_named_one_deletes(node: Node) -> N
 @pytest.mark.parametrize(
     "line", ["SET a 2", "SET a 2 EX 100", "PERSIST a", "EXPIRE a 100", "DEL a"]
 )
-def test_purge_when_late_or_twice_does_nothing(node: Node, line: str) -> None:
+def test_stale_purge_does_not_delete_a_rewritten_key(node: Node, line: str) -> None:
     """A purge that a former primary proposed can't take what was written since."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.do(line)
@@ -652,7 +650,9 @@ def test_purge_when_late_or_twice_does_nothing(node: Node, line: str) -> None:
         ("OBJECT ENCODING a", None),
     ],
 )
-def test_read_when_a_key_is_due_needs_a_timestamp(node: Node, line: str, seen: object) -> None:
+def test_read_of_an_expired_key_needs_a_logged_timestamp_unless_stale_reads_are_on(
+    node: Node, line: str, seen: object
+) -> None:
     """No answer rests on a reader's own clock, except those that may be stale. The log alone deletes."""
     node.do("SET b 1 EX 1000")
     node.do("SET a 1 PX 100")
@@ -678,7 +678,7 @@ def test_read_when_a_key_is_due_needs_a_timestamp(node: Node, line: str, seen: o
         ("TTL b", -1),
     ],
 )
-def test_read_when_only_other_keys_are_due_answers(node: Node, line: str, reply: Reply) -> None:
+def test_read_is_not_delayed_by_unrelated_expired_keys(node: Node, line: str, reply: Reply) -> None:
     """A read waits for no purge that its answer doesn't depend on."""
     node.do("SET b 1")
     node.do("SET a 1 PX 100")
@@ -687,7 +687,7 @@ def test_read_when_only_other_keys_are_due_answers(node: Node, line: str, reply:
     assert node.do(line) == reply
 
 
-def test_due_when_keys_are_large_then_one_purge_deletes_few_of_them(node: Node) -> None:
+def test_batch_of_expired_keys_is_bounded_by_total_key_size(node: Node) -> None:
     """A PURGE is an entry of the log, which has to fit into a frame; a key alone always does."""
     part = EXPIRED_KEYS_BYTES_MAX // 4
     large = [b"%d" % number + bytes(part) for number in range(9)]
@@ -706,7 +706,7 @@ def test_due_when_keys_are_large_then_one_purge_deletes_few_of_them(node: Node) 
     assert node.read(b"KEYS", b"*") == []
 
 
-def test_due_when_asked_names_the_earliest_until_they_are_purged(node: Node) -> None:
+def test_expired_keys_are_listed_earliest_first_until_purged(node: Node) -> None:
     """The primary learns what to purge, earliest first; a proposal that failed loses nothing."""
     for number in (3, 1, 4, 2):
         node.write(b"SET", b"k%d" % number, b"v", b"PX", b"%d" % number)
@@ -726,7 +726,7 @@ def test_due_when_asked_names_the_earliest_until_they_are_purged(node: Node) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["SET a 1 EX 9", "PERSIST a", "SET a 1", "DEL a", "FLUSHALL"])
-def test_expiries_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) -> None:
+def test_expiry_index_keeps_no_replaced_ttls(node: Node, line: str) -> None:
     """The index behind ``due`` has the current expiries, and no past ones."""
     for number in range(3000):
         node.write(b"SET", b"a", b"1", b"EX", b"%d" % (number + 1))
@@ -736,7 +736,7 @@ def test_expiries_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) -
 
 
 @pytest.mark.slow
-def test_due_when_expiries_were_tidied_up_still_names_the_rest(node: Node) -> None:
+def test_expiry_index_keeps_the_remaining_key_after_most_ttls_are_removed(node: Node) -> None:
     """The index joins its chunks as they empty: what is in them must be purged all the same (G5)."""
     for number in range(3000):
         node.write(b"SET", b"k%d" % number, b"1", b"PX", b"%d" % (number + 1))
@@ -749,7 +749,7 @@ def test_due_when_expiries_were_tidied_up_still_names_the_rest(node: Node) -> No
 # ---- Memory -------------------------------------------------------------------------------------
 
 
-def test_memory_bytes_when_everything_is_deleted_is_zero_again(node: Node) -> None:
+def test_memory_estimate_returns_to_zero_after_all_keys_are_deleted(node: Node) -> None:
     """The estimate is kept by adding and taking away, and nothing is lost on the way."""
     node.do("MSET a 1 b 22 c 333")
     three = node.store.memory_bytes
@@ -795,7 +795,7 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
     ("options", "megabytes_max"),
     [("", 250), pytest.param("EX 1000", 300, marks=pytest.mark.exhaustive)],
 )
-def test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated(
+def test_memory_of_a_million_keys_is_bounded_and_estimated_within_15_percent(
     options: str, megabytes_max: int
 ) -> None:
     """A node with a million small keys fits in 400 MB: 150 for log and threads, the rest here."""

@@ -47,7 +47,7 @@ def flushed(store: KeyValueStore) -> list[RowSlice]:
 # ---- What is handed out ------------------------------------------------------------------------
 
 
-def test_flush_when_nothing_has_changed_hands_out_nothing(store: KeyValueStore) -> None:
+def test_incremental_save_without_changes_yields_no_rows(store: KeyValueStore) -> None:
     """Entries that change no row show in the flush's index alone."""
     write_lines(store, "SET a 1")
     flushed(store)
@@ -60,7 +60,7 @@ def test_flush_when_nothing_has_changed_hands_out_nothing(store: KeyValueStore) 
     assert (flush.state_hash, flush.last_stamp_ms) == (store.state_hash, NOW)
 
 
-def test_flush_hands_out_what_changed_since_the_last_one(store: KeyValueStore) -> None:
+def test_incremental_save_yields_the_rows_changed_since_the_last_save(store: KeyValueStore) -> None:
     """A row that changed twice comes once, as it is now; one that went is named."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3")
     assert flushed(store) == [
@@ -72,7 +72,7 @@ def test_flush_hands_out_what_changed_since_the_last_one(store: KeyValueStore) -
     assert flushed(store) == []
 
 
-def test_flush_holds_the_lock_for_one_slice_at_a_time(store: KeyValueStore) -> None:
+def test_incremental_save_releases_the_store_lock_between_slices(store: KeyValueStore) -> None:
     """Requests get in between slices, and a slice is short."""
     for number in range(3 * FLUSH_ROWS_MAX):
         write(store, b"SET", b"%d" % number, b"")
@@ -86,7 +86,7 @@ def test_flush_holds_the_lock_for_one_slice_at_a_time(store: KeyValueStore) -> N
     assert count == 3
 
 
-def test_flush_when_one_is_in_flight_is_refused(store: KeyValueStore) -> None:
+def test_incremental_save_cannot_begin_while_another_is_in_progress(store: KeyValueStore) -> None:
     """Two at once would each miss what the other one hands out."""
     store.begin_flush()
 
@@ -94,7 +94,7 @@ def test_flush_when_one_is_in_flight_is_refused(store: KeyValueStore) -> None:
         store.begin_flush()
 
 
-def test_flush_when_rows_change_meanwhile_hands_out_the_old_ones(store: KeyValueStore) -> None:
+def test_incremental_save_ignores_writes_made_after_it_began(store: KeyValueStore) -> None:
     """Changed, made, deleted, and made again: the flush sees nothing of it."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3", "DEL c")
     slices = store.begin_flush().slices(UNLOCKED, rows_max=1)
@@ -116,7 +116,7 @@ def test_flush_when_rows_change_meanwhile_hands_out_the_old_ones(store: KeyValue
 
 
 @pytest.mark.parametrize("slices_taken", [0, 1, 2])
-def test_flush_when_it_was_not_saved_is_part_of_the_next(
+def test_changes_of_a_failed_incremental_save_are_included_in_the_next(
     store: KeyValueStore, slices_taken: int
 ) -> None:
     """Wherever it broke off, no change is forgotten."""
@@ -132,7 +132,7 @@ def test_flush_when_it_was_not_saved_is_part_of_the_next(
     assert sorted(part.rows) == [(b"a", 3, 0, b"3"), (b"b", 5, 0, b"5"), (b"c", 6, 0, b"6")]
 
 
-def test_flush_hands_out_sessions_by_the_same_rules(store: KeyValueStore) -> None:
+def test_incremental_save_treats_session_rows_like_key_rows(store: KeyValueStore) -> None:
     """It has the rows that changed, as they were, with the deleted ones and those not saved before."""
     write_lines(store, "SESSION OPEN", "SESSION OPEN", "SESSION DO 1 1 1 DEL a")
     rows = sorted(state(store)[4].values())
@@ -149,7 +149,9 @@ def test_flush_hands_out_sessions_by_the_same_rules(store: KeyValueStore) -> Non
     assert flushed(store) == []
 
 
-def test_flush_when_all_is_handed_out_then_keeps_no_old_values(store: KeyValueStore) -> None:
+def test_incremental_save_frees_copy_on_write_values_once_all_rows_are_read(
+    store: KeyValueStore,
+) -> None:
     """To write the file may take much longer, and clients may change all of the data meanwhile."""
     write_lines(store, "SET a 1", "SET b 2")
     flush = store.begin_flush()
@@ -163,7 +165,7 @@ def test_flush_when_all_is_handed_out_then_keeps_no_old_values(store: KeyValueSt
     assert flushed(store) == [RowSlice(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
 
 
-def test_flush_when_over_keeps_nothing(store: KeyValueStore) -> None:
+def test_store_stops_copy_on_write_after_an_incremental_save_ends(store: KeyValueStore) -> None:
     """Rows that were kept aside go with the flush: a store that is not flushed keeps no second copy."""
     for saved in (True, False):
         write_lines(store, "SET a 1", "SET b 2")
@@ -175,7 +177,7 @@ def test_flush_when_over_keeps_nothing(store: KeyValueStore) -> None:
         assert flush.keys[1]._preserved.keys() == {b"a"}
 
 
-def test_store_and_flush_hold_nothing_that_the_garbage_collector_tracks(
+def test_keys_and_values_are_not_tracked_by_the_garbage_collector(
     store: KeyValueStore,
 ) -> None:
     """Otherwise it visits every key, under the store lock: a tenth of a second for a million."""
@@ -193,7 +195,7 @@ def test_store_and_flush_hold_nothing_that_the_garbage_collector_tracks(
 # ---- A store made of rows ----------------------------------------------------------------------
 
 
-def test_load_gives_sessions_back_in_the_order_of_their_last_use(
+def test_loaded_store_keeps_the_lru_order_of_sessions(
     store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The one that goes next is not the one with the first row."""
@@ -206,7 +208,7 @@ def test_load_gives_sessions_back_in_the_order_of_their_last_use(
         assert [*loaded.sessions] == [1, 5, 6]
 
 
-def test_load_knows_no_hash_from_before(store: KeyValueStore) -> None:
+def test_loaded_store_has_no_state_hashes_for_earlier_indexes(store: KeyValueStore) -> None:
     """A follower that is compared at an older index says that it does not know."""
     for _ in range(3):
         write_lines(store, "INCR a")
@@ -223,7 +225,7 @@ def test_load_knows_no_hash_from_before(store: KeyValueStore) -> None:
     "row",
     [(None, 1, 0, b""), (b"a", "1", 0, b""), (b"a", -1, 0, b""), (b"a", 1, 2**64, b""), (b"a",)],
 )
-def test_load_when_a_row_is_no_row_is_refused(row: KeyRow) -> None:
+def test_loading_a_malformed_key_row_raises(row: KeyRow) -> None:
     """Nothing that a damaged file can hold gets past the hash."""
     with pytest.raises((TypeError, ValueError, struct.error)):
         KeyValueStore.load(1, NOW, {0: [row]})

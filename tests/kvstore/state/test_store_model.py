@@ -119,7 +119,7 @@ HISTORIES = st.lists(st.tuples(COMMANDS, st.integers(NOW, NOW + 12)), max_size=4
 @pytest.mark.proof
 @settings(max_examples=300, deadline=None)
 @given(HISTORIES, st.randoms(use_true_random=False))
-def test_two_stores_when_given_the_same_log_are_equal_at_every_index(
+def test_two_stores_applying_the_same_log_are_equal_at_every_index(
     history: list[tuple[list[bytes], int]], rng: random.Random
 ) -> None:
     """Same log, same replies and hashes; what is read in between, on one, takes no part."""
@@ -153,7 +153,7 @@ ENTRIES = st.lists(
 @pytest.mark.proof
 @settings(max_examples=300, deadline=None)
 @given(ENTRIES, st.randoms(use_true_random=False))
-def test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone(
+def test_commands_batched_in_one_entry_behave_as_in_separate_entries(
     entries: list[tuple[list[list[bytes]], int]], rng: random.Random
 ) -> None:
     """Replies, versions and hash are the same, whoever reads between two commands of an entry."""

@@ -33,7 +33,7 @@ KEYS = st.tuples(st.integers(0, 15), ARGS)
     st.dictionaries(KEYS, st.integers(0, 2**60), max_size=4),
     st.none() | st.builds(ReadVersion, st.integers(0, 2**60), st.integers(0, 2**60)),
 )
-def test_transaction_when_decoded_then_as_encoded(
+def test_transaction_round_trips_through_its_log_encoding(
     run: list[list[bytes]], watched: dict[tuple[int, bytes], int], read_version: ReadVersion | None
 ) -> None:
     """Any arguments, and any number of them."""
@@ -60,7 +60,7 @@ def to_writes(*lines: str) -> list[Write]:
     return [split_envelope(line.encode().split()) for line in lines]
 
 
-def test_commands_of_a_transaction_see_each_other_and_fail_alone(store: KeyValueStore) -> None:
+def test_failing_command_does_not_roll_back_its_transaction(store: KeyValueStore) -> None:
     """As in Redis: an error while it runs does not take back what went before."""
     run = to_writes("SET a x", "INCR a", "IN 3 SET a 1", "IN 3 INCR a", "GET a", "EXISTS b")
 
@@ -71,7 +71,7 @@ def test_commands_of_a_transaction_see_each_other_and_fail_alone(store: KeyValue
     assert replies == ["OK", "OK", 2, b"x", 0]
 
 
-def test_transaction_is_one_write(store: KeyValueStore) -> None:
+def test_all_keys_written_by_a_transaction_get_the_same_version(store: KeyValueStore) -> None:
     """All its keys get the same version: a client that watches one has seen all or nothing."""
     write(store, *encode_exec(to_writes("SET a 1", "SET b 2")))
 
@@ -91,7 +91,7 @@ def test_transaction_is_one_write(store: KeyValueStore) -> None:
         ("IN 3 SET a 1", True),
     ],
 )
-def test_exec_when_a_watched_key_has_changed_then_it_does_nothing(
+def test_exec_aborts_if_a_watched_key_has_changed(
     store: KeyValueStore, between: str, is_done: bool
 ) -> None:
     """A change counts even if the value is the same. Another key, or one of another database, doesn't."""
@@ -105,7 +105,7 @@ def test_exec_when_a_watched_key_has_changed_then_it_does_nothing(
     assert read_one(store, [b"EXISTS", b"done"], NOW) == is_done
 
 
-def test_exec_when_a_watched_key_has_expired_then_it_does_nothing(store: KeyValueStore) -> None:
+def test_exec_aborts_if_a_watched_key_has_expired(store: KeyValueStore) -> None:
     """The time of the transaction's own entry decides."""
     write(store, b"SET", b"a", b"1", b"PX", b"100")
     watched = {(0, b"a"): store.keys.version(b"a")}
@@ -115,7 +115,9 @@ def test_exec_when_a_watched_key_has_expired_then_it_does_nothing(store: KeyValu
     assert write(store, *transaction, stamp_ms=NOW + 100) is None
 
 
-def test_exec_when_composed_on_another_state_then_it_does_nothing(store: KeyValueStore) -> None:
+def test_optimistic_transaction_aborts_if_the_store_changed_since_its_reads(
+    store: KeyValueStore,
+) -> None:
     """What was computed from one state must not be written to another."""
     transaction = encode_exec(to_writes("SET a 1"), read_version=ReadVersion(store.revision, NOW))
 
@@ -123,7 +125,9 @@ def test_exec_when_composed_on_another_state_then_it_does_nothing(store: KeyValu
     assert write(store, *transaction) is None
 
 
-def test_exec_when_composed_at_another_time_then_it_does_nothing(store: KeyValueStore) -> None:
+def test_optimistic_transaction_aborts_if_a_key_expired_since_its_reads(
+    store: KeyValueStore,
+) -> None:
     """A key may have expired meanwhile, which is no write before somebody meets it."""
     write(store, b"SET", b"a", b"7", b"PX", b"100")
     transaction = encode_exec(
@@ -134,7 +138,7 @@ def test_exec_when_composed_at_another_time_then_it_does_nothing(store: KeyValue
     assert write(store, *transaction, stamp_ms=NOW + 99) is None
 
 
-def test_transactions_within_one_are_writes_of_their_own(store: KeyValueStore) -> None:
+def test_nested_transactions_in_a_log_entry_get_separate_versions(store: KeyValueStore) -> None:
     """Clients see their versions one after the other, so each has to differ."""
     write(
         store, *encode_exec([(NO_ENVELOPE, encode_exec(to_writes(f"SET {key} 1"))) for key in "ab"])
@@ -144,9 +148,7 @@ def test_transactions_within_one_are_writes_of_their_own(store: KeyValueStore) -
 
 
 @pytest.mark.parametrize("line", ["GET a", "HGET h f", "VERSION a"])
-def test_transaction_of_reads_when_it_is_long_then_each_is_answered(
-    store: KeyValueStore, line: str
-) -> None:
+def test_long_read_only_transaction_answers_every_command(store: KeyValueStore, line: str) -> None:
     """Its arguments belong to many requests, so they say nothing about any one of them."""
     (read,) = to_writes(line)
 
@@ -187,7 +189,7 @@ def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
     return make
 
 
-def test_session_when_opened_in_a_transaction_then_has_an_id(ask: Callable[[], Ask]) -> None:
+def test_session_open_inside_multi_returns_a_usable_id(ask: Callable[[], Ask]) -> None:
     one = ask()
     one("MULTI")
     one("SESSION OPEN")
@@ -196,7 +198,7 @@ def test_session_when_opened_in_a_transaction_then_has_an_id(ask: Callable[[], A
     assert one(f"SESSION CLOSE {found[0]}") == 1
 
 
-def test_session_in_a_whole_transaction_when_refused_for_a_moment_then_still_done_once(
+def test_session_write_inside_multi_applies_once_despite_an_internal_retry(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Its own thread does it again as the client has sent it, not without the session."""
@@ -213,7 +215,7 @@ def test_session_in_a_whole_transaction_when_refused_for_a_moment_then_still_don
     assert node.refusals == 0
 
 
-def test_multi_within_another_when_all_comes_together_then_refused(
+def test_pipelined_nested_multi_is_rejected_without_ending_the_transaction(
     server: TCPServer, node: PromptNode
 ) -> None:
     """The first one goes on, and ends with EXEC."""
@@ -233,7 +235,7 @@ def test_multi_within_another_when_all_comes_together_then_refused(
         ("DEL a", "[1]"),
     ],
 )
-def test_exec_when_memory_was_used_up_since_then_nothing_is_added(
+def test_exec_rejects_growing_writes_if_maxmemory_was_reached_after_queueing(
     ask: Callable[[], Ask], server: TCPServer, command: str, reply: str
 ) -> None:
     client = ask()
@@ -245,7 +247,9 @@ def test_exec_when_memory_was_used_up_since_then_nothing_is_added(
     assert reply in str(client("EXEC"))
 
 
-def test_watch_when_another_client_writes_then_exec_is_null(ask: Callable[[], Ask]) -> None:
+def test_exec_returns_null_after_another_client_writes_a_watched_key(
+    ask: Callable[[], Ask],
+) -> None:
     """And only the next EXEC."""
     one, other = ask(), ask()
     one("WATCH a b")
@@ -260,7 +264,7 @@ def test_watch_when_another_client_writes_then_exec_is_null(ask: Callable[[], As
     assert one("EXEC") == ["OK"]
 
 
-def test_watch_then_its_keys_are_registered_before_the_store_can_change(
+def test_watch_registers_its_keys_under_the_store_lock(
     ask: Callable[[], Ask], node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a key could come and go unnoticed, just after WATCH has found none."""
@@ -277,7 +281,7 @@ def test_watch_then_its_keys_are_registered_before_the_store_can_change(
     assert was_locked == [True, True]
 
 
-def test_watch_when_the_key_had_expired_then_its_deletion_is_no_change(
+def test_purging_a_key_that_expired_before_watch_does_not_abort_exec(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
     """An expired key is deleted when the server comes to it, which changes nothing for clients."""
@@ -292,7 +296,7 @@ def test_watch_when_the_key_had_expired_then_its_deletion_is_no_change(
     assert one("EXEC") == []
 
 
-def test_watch_when_a_snapshot_replaces_the_state_then_exec_is_null(
+def test_snapshot_install_aborts_a_transaction_with_watched_keys(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
     """Nobody knows what has happened on the way to that state."""
@@ -304,7 +308,7 @@ def test_watch_when_a_snapshot_replaces_the_state_then_exec_is_null(
     assert one("EXEC") is None
 
 
-def test_watches_when_they_end_then_nothing_is_left_of_them(
+def test_unwatch_and_disconnect_release_all_watched_keys(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
     one, other = ask(), ask()
@@ -320,7 +324,7 @@ def test_watches_when_they_end_then_nothing_is_left_of_them(
 
 
 @pytest.mark.parametrize("request_", ["SET a {}", "PING {}", "SET a 1 EX {}"])
-def test_transaction_when_it_is_too_large_then_the_client_gets_an_error_at_once(
+def test_oversized_transaction_is_rejected_while_queueing(
     ask: Callable[[], Ask], monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
     """It would fit into no entry of the log. Until EXEC comes it takes memory."""
@@ -345,7 +349,7 @@ def test_transaction_when_it_is_too_large_then_the_client_gets_an_error_at_once(
         ("GET a", "[None]"),
     ],
 )
-def test_transaction_when_memory_ends_before_exec_then_refused_if_it_needs_some(
+def test_exec_after_another_client_lowers_maxmemory_allows_only_reads_and_deletes(
     ask: Callable[[], Ask], line: str, reply: str
 ) -> None:
     one, other = ask(), ask()
@@ -357,7 +361,7 @@ def test_transaction_when_memory_ends_before_exec_then_refused_if_it_needs_some(
     assert str(one("EXEC")).startswith(reply)
 
 
-def test_watch_when_the_names_are_too_long_together_then_refused(
+def test_watch_limits_the_total_size_of_watched_key_names(
     ask: Callable[[], Ask], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.execution.multi.WATCHED_BYTES_MAX", 200)
@@ -368,7 +372,9 @@ def test_watch_when_the_names_are_too_long_together_then_refused(
     assert "may have 200 bytes at most" in str(one("WATCH " + "b" * 100))
 
 
-def test_transaction_of_reads_alone_is_not_logged(ask: Callable[[], Ask], node: PromptNode) -> None:
+def test_read_only_transaction_appends_no_log_entry(
+    ask: Callable[[], Ask], node: PromptNode
+) -> None:
     """Many libraries send all that they read as a transaction."""
     one = ask()
     one("SET a 1")

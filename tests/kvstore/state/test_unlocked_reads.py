@@ -53,7 +53,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize(("old", "new"), [*itertools.permutations(TEXTS, 2)])
-def test_system_key_when_read_during_its_change_then_it_is_old_or_new(store, old, new):
+def test_unlocked_read_during_a_system_key_update_sees_the_old_or_new_value(store, old, new):
     set_text(store, TEXTS[old])
     texts, versions, old_version = set(), set(), store.system_version(NAME)
 
@@ -68,7 +68,7 @@ def test_system_key_when_read_during_its_change_then_it_is_old_or_new(store, old
 
 
 @pytest.mark.parametrize("first", range(len(TEXTS)))
-def test_system_key_when_changed_during_its_read_then_it_has_one_of_its_values(store, first):
+def test_system_key_updates_during_an_unlocked_read_cause_no_torn_value(store, first):
     texts, found = itertools.islice(itertools.cycle(TEXTS.values()), first, None), []
 
     interleave(
@@ -79,7 +79,7 @@ def test_system_key_when_changed_during_its_read_then_it_has_one_of_its_values(s
     assert found[1] in TEXTS.values()
 
 
-def test_totals_when_read_during_writes_then_nothing_raises(store):
+def test_unlocked_reads_of_store_statistics_never_raise_during_writes(store):
     """INFO, STATUS and the metrics read these."""
 
     def read() -> None:

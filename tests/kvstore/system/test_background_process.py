@@ -22,7 +22,7 @@ with in_background(os.getppid()):
 @pytest.mark.slow
 @pytest.mark.skipif(not os.access(AUTOGROUP, os.W_OK), reason="needs Linux with autogroups")
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users share one write in 0.1 s")
-def test_child_lowers_an_autogroup_of_its_own_and_not_that_of_its_node() -> None:
+def test_background_process_lowers_its_own_cpu_priority_but_not_the_nodes() -> None:
     before = AUTOGROUP.read_text()  # empty in the session of init, which has no autogroup
 
     output = subprocess.check_output([sys.executable, "-c", CHILD], text=True)
@@ -50,5 +50,5 @@ with in_background(os.getppid()):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_library("seccomp"), reason="needs libseccomp")
-def test_child_works_where_it_may_not_change_its_priority() -> None:
+def test_background_process_runs_where_seccomp_forbids_setpriority() -> None:
     assert subprocess.check_output([sys.executable, "-c", FILTERED_CHILD]) == b"worked\n"

@@ -30,7 +30,7 @@ def await_exit(pid_file: Path) -> None:
     eventually(has_ended, "the child has ended")
 
 
-def test_program_when_it_fails_then_its_status_and_the_end_of_its_output_are_known() -> None:
+def test_failed_subprocess_reports_its_exit_status_and_the_tail_of_its_output() -> None:
     code = "import sys; print('x' * 10**6, flush=True); sys.exit(sys.argv[1])"
 
     failure, output = run_supervised([sys.executable, "-c", code, "$HOME; *"], 600)
@@ -39,13 +39,13 @@ def test_program_when_it_fails_then_its_status_and_the_end_of_its_output_are_kno
     assert output == "x\n$HOME; *\n".rjust(TAIL_BYTES, "x")
 
 
-def test_program_when_it_is_missing_then_the_failure_does_not_name_it() -> None:
+def test_error_for_a_missing_subprocess_program_does_not_leak_its_path() -> None:
     failure, _ = run_supervised(["/no/such/secret"], 600)
 
     assert failure == "could not be started: No such file or directory"
 
 
-def test_program_when_the_node_blocks_signals_then_it_does_not() -> None:
+def test_subprocess_does_not_inherit_the_nodes_blocked_signals() -> None:
     code = "import os, signal; os.kill(os.getpid(), signal.SIGTERM)"
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     try:
@@ -56,17 +56,17 @@ def test_program_when_the_node_blocks_signals_then_it_does_not() -> None:
     assert failure == "was killed by signal 15"
 
 
-def test_program_when_its_time_is_up_then_it_is_killed() -> None:
+def test_subprocess_is_killed_at_its_time_limit() -> None:
     assert run_supervised(["sleep", "600"], 0.1).failure == "was killed at its time limit of 0.1 s"
 
 
-def test_program_when_it_exits_then_its_children_are_killed(tmp_path: Path) -> None:
+def test_children_of_a_subprocess_are_killed_when_it_exits(tmp_path: Path) -> None:
     assert run_supervised(["sh", "-c", LEAVES_A_CHILD, str(tmp_path / "pid")], 600).failure == ""
 
     await_exit(tmp_path / "pid")
 
 
-def test_program_when_the_node_is_gone_then_it_is_killed_with_its_children(tmp_path: Path) -> None:
+def test_subprocess_tree_is_killed_when_the_node_dies(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     program = ["sh", "-c", f"{LEAVES_A_CHILD} wait", str(pid_file)]
     argv = [sys.executable, "-I", child_process.__file__, "600", *program]

@@ -48,7 +48,7 @@ ROOT = SERVER_SCRIPT.parent
 
 
 @pytest.mark.cluster
-def test_signal_when_it_is_no_order_to_stop_then_the_node_goes_on(
+def test_node_survives_sighup_sigusr_and_sigpipe(
     start: Callable[..., SingleNode],
 ) -> None:
     """A closed terminal or logrotate sends SIGHUP. By default each of these signals ends a process."""
@@ -66,7 +66,7 @@ def test_signal_when_it_is_no_order_to_stop_then_the_node_goes_on(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("what", [".", "lock", "identity.json", "log-*.seg", "state.db"])
-def test_files_when_deleted_under_a_node_then_it_says_so_and_exits(
+def test_node_exits_with_an_error_if_its_data_files_are_deleted(
     start: Callable[..., SingleNode], what: str
 ) -> None:
     """Else it would acknowledge writes that no restart finds again."""
@@ -90,7 +90,7 @@ def test_files_when_deleted_under_a_node_then_it_says_so_and_exits(
     ("host", "message"),
     [("192.0.2.1", "does not have that address"), ("no-such-host.invalid", "no address is known")],
 )
-def test_start_when_the_host_has_no_such_address_yet_then_it_waits(
+def test_startup_waits_for_a_bind_address_that_does_not_exist_yet(
     start: Callable[..., SingleNode], host: str, message: str
 ) -> None:
     """At boot the network may come later than the node. SIGTERM ends the wait."""
@@ -103,7 +103,7 @@ def test_start_when_the_host_has_no_such_address_yet_then_it_waits(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("offset", [0, PEER_PORT_OFFSET], ids=["clients", "peers"])
-def test_start_when_another_process_has_the_port_then_it_waits_for_its_exit(
+def test_startup_waits_for_a_busy_port_to_become_free(
     start: Callable[..., SingleNode], offset: int
 ) -> None:
     """A node may be restarted before the old process has exited."""
@@ -117,7 +117,7 @@ def test_start_when_another_process_has_the_port_then_it_waits_for_its_exit(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_start_when_the_old_process_still_has_the_directory_then_it_waits_for_its_exit(
+def test_startup_waits_for_the_old_process_to_release_the_data_directory(
     start: Callable[..., SingleNode],
 ) -> None:
     """The directory is what a process frees last."""
@@ -132,7 +132,7 @@ def test_start_when_the_old_process_still_has_the_directory_then_it_waits_for_it
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_start_when_the_port_stays_taken_then_the_exit_status_allows_another_try(
+def test_node_exits_with_a_restartable_status_if_its_port_stays_busy(
     start: Callable[..., SingleNode],
 ) -> None:
     """With 78 a supervisor would never start the node again."""
@@ -145,7 +145,7 @@ def test_start_when_the_port_stays_taken_then_the_exit_status_allows_another_try
 
 
 @pytest.mark.cluster
-def test_start_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back(
+def test_startup_error_for_another_users_data_files_suggests_chown(
     start: Callable[..., SingleNode],
 ) -> None:
     """SQLite only says that it can't open the file, which looked like a broken disk."""
@@ -165,7 +165,7 @@ def test_start_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files of others")
-def test_root_when_it_works_in_another_users_directory_then_is_warned_to_give_it_back(
+def test_running_as_root_in_another_users_directory_gives_a_chown_warning(
     tmp_path: Path,
 ) -> None:
     """That user could not start the node any more."""
@@ -179,7 +179,7 @@ def test_root_when_it_works_in_another_users_directory_then_is_warned_to_give_it
 
 
 @pytest.mark.cluster
-def test_manager_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back(
+def test_cluster_manager_error_for_another_users_files_suggests_chown(
     tmp_path: Path,
 ) -> None:
     """As a node does. "Permission denied" alone does not tell what to do."""
@@ -205,14 +205,14 @@ def test_manager_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back
 SMALL_MEMORY = "mount -t tmpfs -o size=64m tmpfs /dev/shm"
 
 
-def test_port_when_psutil_is_missing_then_its_user_is_not_said_to_be_hidden(
+def test_port_owner_lookup_gives_a_generic_answer_without_psutil(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
     assert port_owner(1) == "another process, or an outgoing connection"
 
 
-def test_memory_when_a_logout_would_clear_it_then_the_user_is_warned(tmp_path: Path) -> None:
+def test_user_is_warned_if_systemd_would_clear_in_memory_data_at_logout(tmp_path: Path) -> None:
     """systemd spares its own users, and those that may linger."""
     nobody = pwd.getpwnam("nobody")
     (tmp_path / "run/systemd/seats").mkdir(parents=True)
@@ -223,13 +223,13 @@ def test_memory_when_a_logout_would_clear_it_then_the_user_is_warned(tmp_path: P
     assert logout_data_loss_warning(nobody.pw_uid, tmp_path) == ""
 
 
-def test_data_dir_at_when_no_process_is_seen_then_none() -> None:
+def test_data_dir_lookup_by_port_returns_none_without_a_visible_process() -> None:
     """So it is for an ordinary user, if another one has started the node."""
     assert data_dir_of_port_owner(find_free_ports(1)[0]) is None
 
 
 @pytest.mark.cluster
-def test_memory_when_it_has_64_mib_as_in_a_container_then_writes_are_taken(
+def test_in_memory_node_accepts_writes_with_a_64_mib_dev_shm(
     start: Callable[..., SingleNode],
 ) -> None:
     """The reserve is a share of the whole memory. The log says how to get more."""
@@ -254,7 +254,7 @@ ONLY_THE_DATA = (
 
 
 @pytest.mark.cluster
-def test_backups_when_only_the_data_directory_can_be_written_then_they_go_there(
+def test_backups_go_into_the_data_directory_if_its_parent_is_read_only(
     start: Callable[..., SingleNode], tmp_path: Path
 ) -> None:
     mounts = ("unshare", "--mount", "sh", "-c")
@@ -267,7 +267,7 @@ def test_backups_when_only_the_data_directory_can_be_written_then_they_go_there(
 
 
 @pytest.mark.cluster
-def test_file_size_when_its_limit_is_reached_then_writes_are_refused_until_it_is_raised(
+def test_writes_are_rejected_at_the_file_size_limit_until_it_is_raised(
     start: Callable[..., SingleNode],
 ) -> None:
     """As on a full disk, the node lives on and answers reads."""
@@ -286,7 +286,7 @@ def test_file_size_when_its_limit_is_reached_then_writes_are_refused_until_it_is
 
 
 @pytest.mark.cluster
-def test_open_files_when_none_is_left_then_the_node_lives_and_goes_on_when_there_are(
+def test_node_recovers_after_running_out_of_file_descriptors(
     start: Callable[..., SingleNode],
 ) -> None:
     """Whatever it has to open meanwhile: a segment of the log, the state, a connection."""
@@ -328,7 +328,7 @@ os.execvp(sys.argv[3], sys.argv[3:])
 @pytest.mark.proof
 @pytest.mark.skipif(PWRITEV2 is None, reason="the number of pwritev2 is not known here")
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM])
-def test_disk_when_the_system_refuses_pwritev2_then_the_node_does_without(
+def test_node_falls_back_to_fdatasync_if_pwritev2_is_unavailable(
     start: Callable[..., SingleNode], code: int
 ) -> None:
     """gVisor, old kernels and containers with a strict filter refuse it."""
@@ -344,7 +344,7 @@ def test_disk_when_the_system_refuses_pwritev2_then_the_node_does_without(
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("closed", ["2>&-", "<&- >&- 2>&-"])
-def test_manager_when_its_standard_streams_are_closed_then_it_works(
+def test_cluster_manager_works_with_closed_standard_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed: str
 ) -> None:
     """Cron jobs and daemons may start it like that."""

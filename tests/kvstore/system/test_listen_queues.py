@@ -28,7 +28,7 @@ def spread(count, from_s, until_s):
         pytest.param(spread(1000, 0, 5), 60, [], id="a rolling deploy"),
     ],
 )
-def test_queue_is_shortened_only_by_a_storm(times_s, served_s, expected):
+def test_listen_backlog_shrinks_only_during_a_retry_storm(times_s, served_s, expected):
     backlogs = []
     sock = SimpleNamespace(family=socket.AF_INET, listen=backlogs.append)
     queues = ListenQueues(lambda: [sock], 4096)
@@ -48,7 +48,9 @@ def test_queue_is_shortened_only_by_a_storm(times_s, served_s, expected):
         pytest.param(0.1, 3, [], id="one burst at a slow server"),
     ],
 )
-def test_what_counts_is_when_the_clients_left(left_within_s, accepted_within_s, expected):
+def test_retry_storm_is_detected_by_disconnect_times_rather_than_accept_times(
+    left_within_s, accepted_within_s, expected
+):
     backlogs = []
     sock = SimpleNamespace(family=socket.AF_INET, listen=backlogs.append)
     queues = ListenQueues(lambda: [sock], 4096)

@@ -32,7 +32,7 @@ def log():
     return Log()
 
 
-def test_flood_is_cut_after_a_burst_and_other_lines_pass(log):
+def test_log_rate_limit_drops_repeated_lines_but_not_other_lines(log):
     log.refuse(1000)
     log.warning("another line")
     assert len(log.take_lines()) == BURST_LINES + 1
@@ -43,7 +43,7 @@ def test_flood_is_cut_after_a_burst_and_other_lines_pass(log):
     assert log.take_lines() == [f"refused key=0 similar_lines_omitted={1000 - BURST_LINES}"]
 
 
-def test_flood_that_has_ended_gets_its_last_line_once(log):
+def test_log_rate_limit_emits_the_last_suppressed_line_once_after_a_flood(log):
     log.refuse(BURST_LINES + 5)
     log.take_lines()
     log.limit.flush(log.handler)
@@ -56,7 +56,7 @@ def test_flood_that_has_ended_gets_its_last_line_once(log):
     assert log.take_lines() == [f"refused key={BURST_LINES + 4} similar_lines_omitted=4"]
 
 
-def test_quiet_time_earns_one_burst_at_most(log):
+def test_log_rate_limit_allows_only_one_burst_after_a_long_idle_time(log):
     log.refuse(1)
     log.clock.skip(1000 * BURST_LINES * INTERVAL_S)
     log.refuse(1000)
@@ -64,7 +64,7 @@ def test_quiet_time_earns_one_burst_at_most(log):
     assert len(log.take_lines()) == 1 + BURST_LINES
 
 
-def test_debug_lines_are_not_limited(log):
+def test_debug_log_lines_are_not_rate_limited(log):
     log.refuse(1000, logging.DEBUG)
 
     assert len(log.take_lines()) == 1000

@@ -48,7 +48,7 @@ def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_
     [("refusing", 2), ("short", 1), pytest.param("qemu", 1, marks=pytest.mark.exhaustive)],
     indirect=["kernel"],
 )
-def test_nodes_and_proxy_serve_and_hand_out_a_job_once(kernel: None, count: int) -> None:
+def test_nodes_and_proxy_serve_on_kernels_with_missing_features(kernel: None, count: int) -> None:
     with (
         Cluster(*STEADY_TIMERS, "--max-memory=1gb", nodes=count, forks=False) as cluster,
         ProxyProcess([node := cluster.address("node1")]) as proxy,
@@ -64,14 +64,14 @@ def test_nodes_and_proxy_serve_and_hand_out_a_job_once(kernel: None, count: int)
         assert logs and "Traceback" not in logs
 
 
-def test_reply_counts_as_arrived_if_the_kernel_does_not_tell(monkeypatch) -> None:
+def test_reply_counts_as_delivered_if_the_send_queue_ioctl_fails(monkeypatch) -> None:
     monkeypatch.setattr(client_sockets.fcntl, "ioctl", refuse)
     with socket.socket() as sock:
         assert client_sockets.has_arrived(sock, 0)
         assert not client_sockets.is_reply_lost(sock, 0, was_reset=True)
 
 
-def test_close_is_seen_without_the_tcp_state(monkeypatch) -> None:
+def test_peer_close_is_detected_without_getsockopt(monkeypatch) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as ours,
@@ -83,7 +83,7 @@ def test_close_is_seen_without_the_tcp_state(monkeypatch) -> None:
         assert is_closed_by_peer(ours)
 
 
-def test_worker_that_could_not_be_probed_is_not_silent_after_minutes(monkeypatch) -> None:
+def test_idle_connection_counts_as_dead_only_if_keepalive_probes_were_enabled(monkeypatch) -> None:
     info = keepalive._TcpInfo(data_ms=300_000, acknowledgment_ms=300_000)
     monkeypatch.setattr(keepalive, "_read_tcp_info", lambda _: info)
     with socket.socket() as sock:
@@ -92,12 +92,12 @@ def test_worker_that_could_not_be_probed_is_not_silent_after_minutes(monkeypatch
         assert keepalive.is_silent(sock)
 
 
-def test_short_line_among_the_cgroups_is_skipped(tmp_path: Path) -> None:
+def test_cgroup_parser_skips_a_truncated_line(tmp_path: Path) -> None:
     (membership := tmp_path / "cgroup").write_bytes(b"1:name=\xff:/\n0::/\n2:mem")
     assert [*cgroup_directories("memory", membership, tmp_path)] == [tmp_path]
 
 
-def test_no_pools_are_taken_if_page_faults_are_not_counted(monkeypatch) -> None:
+def test_allocator_pool_trimming_is_skipped_if_page_faults_are_not_counted(monkeypatch) -> None:
     monkeypatch.setattr(free_pools, "_has_calls", free_pools._has_calls.__wrapped__)
     monkeypatch.setattr(free_pools, "_watch_for_new_arena", refuse)
     assert not free_pools.FreePools().take_batch()

@@ -61,13 +61,15 @@ def limit_in(
         ),
     ],
 )
-def test_thread_is_allowed_while_the_reserve_of_every_cgroup_is_free(
+def test_new_thread_is_allowed_only_while_every_cgroup_has_pids_in_reserve(
     tmp_path: Path, membership: str, files: dict[str, object], allows: bool
 ) -> None:
     assert limit_in(tmp_path, files, membership).allows_thread() == allows
 
 
-def test_limit_that_is_raised_later_applies(tmp_path: Path, clock: SteppedClock) -> None:
+def test_raised_cgroup_pid_limit_takes_effect_without_a_restart(
+    tmp_path: Path, clock: SteppedClock
+) -> None:
     limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 100}, clock=clock)
     assert not limit.allows_thread()
 
@@ -79,7 +81,7 @@ def test_limit_that_is_raised_later_applies(tmp_path: Path, clock: SteppedClock)
 
 
 @pytest.mark.parametrize(("used", "is_read_again"), [(100, False), (3500, True)])
-def test_count_is_read_for_each_thread_only_near_the_limit(
+def test_cgroup_pid_count_is_reread_per_thread_only_near_the_limit(
     tmp_path: Path, clock: SteppedClock, used: int, is_read_again: bool
 ) -> None:
     limit = limit_in(tmp_path, {"pids.max": 4096, "pids.current": used}, clock=clock)
@@ -94,7 +96,7 @@ def test_count_is_read_for_each_thread_only_near_the_limit(
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere it counts no threads")
 @pytest.mark.parametrize(("uid", "allows"), [(1000, False), (0, True)])
-def test_ulimit_counts_the_threads_of_this_process(
+def test_ulimit_nproc_limits_threads_except_for_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uid: int, allows: bool
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
@@ -104,7 +106,7 @@ def test_ulimit_counts_the_threads_of_this_process(
     assert limit_in(tmp_path, {}).allows_thread() == allows
 
 
-def test_client_beyond_the_limit_is_refused_and_others_are_served(
+def test_new_client_at_the_thread_limit_is_rejected_while_existing_ones_are_served(
     server: TCPServer, tmp_path: Path
 ) -> None:
     server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 20})
@@ -119,7 +121,7 @@ def test_client_beyond_the_limit_is_refused_and_others_are_served(
     assert server._task_limit.allows_thread(HttpServer.task_reserve_share)
 
 
-def test_operator_gets_a_thread_of_the_reserve_which_no_application_inherits(
+def test_reserved_threads_serve_status_but_not_application_commands(
     server: TCPServer, tmp_path: Path
 ) -> None:
     def ask(line: bytes) -> bytes:
@@ -136,7 +138,9 @@ def test_operator_gets_a_thread_of_the_reserve_which_no_application_inherits(
     assert b"PONG" in ask(b"PING\n")
 
 
-def test_unauthenticated_client_yields_its_thread(node: PromptNode, tmp_path: Path) -> None:
+def test_unauthenticated_client_is_dropped_for_a_new_one_at_the_thread_limit(
+    node: PromptNode, tmp_path: Path
+) -> None:
     (tmp_path / "passwords").write_text("pw\n")
     with serving(node, tmp_path, f"--password-file={tmp_path}/passwords") as server:
         server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 20})

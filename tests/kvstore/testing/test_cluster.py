@@ -64,7 +64,7 @@ def cluster(shared: Cluster) -> Cluster:
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
-def test_primary_when_it_has_a_fault_then_is_replaced_and_catches_up_after_heal(
+def test_failed_leader_is_replaced_and_catches_up_after_healing(
     cluster: Cluster, fault: str
 ) -> None:
     old = cluster.primary()
@@ -90,7 +90,7 @@ def test_partitioned_node_answers_clients_but_gets_no_entries(cluster: Cluster) 
     assert status(node)["keys"] == 0
 
 
-def test_nodes_when_all_were_killed_then_restart_one_by_one_with_their_data(
+def test_data_survives_killing_all_nodes_and_restarting_a_majority(
     cluster: Cluster,
 ) -> None:
     run(cluster.primary(), "SET", "k", 1)
@@ -105,13 +105,13 @@ def test_nodes_when_all_were_killed_then_restart_one_by_one_with_their_data(
     assert run(cluster.primary(), "GET", "k") == b"1"
 
 
-def test_killed_node_refuses_its_peers_so_that_they_need_no_election_timeout() -> None:
+def test_killed_leader_is_replaced_without_waiting_for_the_election_timeout() -> None:
     with Cluster(3, args=[*ENDLESS_TIMERS, "--early-failover=no"]) as cluster:
         assert cluster.kill_primary() is cluster.nodes[0]
         assert cluster.primary() in cluster.nodes[1:]
 
 
-def test_cluster_with_tls_a_password_and_a_witness_has_urls_that_work_and_can_be_partitioned(
+def test_cluster_fixture_supports_tls_a_password_and_a_witness(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_certificates(tmp_path, [], silent)
@@ -134,7 +134,7 @@ def test_cluster_with_tls_a_password_and_a_witness_has_urls_that_work_and_can_be
 # ---- Starting ----------------------------------------------------------------------------------
 
 
-def test_cluster_starts_on_a_mac_and_ignores_the_settings_in_the_environment(
+def test_cluster_fixture_starts_on_macos_and_ignores_kv_environment_variables(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/mac"))
@@ -148,7 +148,7 @@ def test_cluster_starts_on_a_mac_and_ignores_the_settings_in_the_environment(
 
 
 @pytest.mark.parametrize("taken", [0, 2], ids=["client port", "relay port"])
-def test_port_when_another_server_takes_it_meanwhile_then_the_cluster_starts_on_others(
+def test_cluster_fixture_picks_new_ports_if_another_server_takes_one(
     monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     """The other server answers as a primary, and must not be mistaken for the new node."""
@@ -176,12 +176,12 @@ def test_ports_of_a_killed_node_are_not_given_to_another_cluster(cluster: Cluste
         Cluster(1, ports=ports).__enter__()
 
 
-def test_port_that_is_in_use_is_not_reserved() -> None:
+def test_cluster_fixture_does_not_reserve_a_port_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(ClusterError):
         cluster_module._reserve_ports([server.getsockname()[1]], 1, ExitStack())
 
 
-def test_node_when_it_cannot_start_then_the_error_shows_its_log(tmp_path: Path) -> None:
+def test_cluster_fixture_shows_the_log_of_a_node_that_fails_to_start(tmp_path: Path) -> None:
     cluster = Cluster(1, args=[f"--password-file={tmp_path / 'missing'}"])
 
     with pytest.raises(ClusterError, match=r"(?s)node1 exited with status 2.*ERROR.*missing"):
@@ -200,14 +200,14 @@ def test_node_when_it_cannot_start_then_the_error_shows_its_log(tmp_path: Path) 
         ({"args": ["--data-dir", "mine"]}, ConfigError, "leave out --data-dir"),
     ],
 )
-def test_wrong_argument_is_refused_before_anything_starts(
+def test_cluster_fixture_rejects_invalid_arguments_before_starting(
     options: dict[str, Any], error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
         Cluster(**options)
 
 
-def test_cluster_outside_of_a_with_block_says_so() -> None:
+def test_cluster_fixture_raises_if_used_outside_a_with_block() -> None:
     with pytest.raises(ClusterError, match="not running"):
         Cluster().primary()
 
@@ -216,7 +216,7 @@ def test_cluster_outside_of_a_with_block_says_so() -> None:
 
 
 @pytest.mark.parametrize("kills_supervisor", [False, True])
-def test_with_block_leaves_no_node_worker_or_directory(kills_supervisor: bool) -> None:
+def test_cluster_fixture_leaves_no_process_or_directory_on_exit(kills_supervisor: bool) -> None:
     pytest.importorskip("lupa")
     with Cluster(1) as cluster:
         (node,) = cluster.nodes
@@ -248,7 +248,7 @@ with Cluster(1) as cluster:
 """
 
 
-def test_test_process_when_its_group_is_killed_then_no_node_worker_or_directory_is_left() -> None:
+def test_cluster_fixture_cleans_up_after_the_test_process_is_killed() -> None:
     pytest.importorskip("lupa")
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(
@@ -266,7 +266,7 @@ def test_test_process_when_its_group_is_killed_then_no_node_worker_or_directory_
         assert not Path(directory).exists()
 
 
-def test_call_when_the_one_before_was_interrupted_then_gets_its_own_result() -> None:
+def test_supervisor_call_skips_the_stale_reply_of_an_interrupted_call() -> None:
     supervisor = SupervisorProcess()
     try:
         supervisor._process.stdin.write(b'[0, "directory"]\n')

@@ -25,7 +25,7 @@ def run_pytest(directory: Path, tests: str) -> str:
     ).stdout
 
 
-def test_plugin_when_no_test_uses_it_then_imports_neither_server_nor_client(tmp_path: Path) -> None:
+def test_unused_pytest_plugin_imports_neither_server_nor_client(tmp_path: Path) -> None:
     tests = """
 import sys
 
@@ -39,7 +39,9 @@ def test_modules():
     assert "1 passed" in output, output
 
 
-def test_shared_node_is_empty_for_each_test_and_a_failure_shows_its_log(tmp_path: Path) -> None:
+def test_kv_node_fixture_is_empty_for_each_test_and_shows_its_log_on_failure(
+    tmp_path: Path,
+) -> None:
     pytest.importorskip("lupa")
     tests = """
 import hashlib, pytest, redis

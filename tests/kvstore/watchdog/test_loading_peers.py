@@ -7,7 +7,7 @@ from kvstore.watchdog import loading_peers
 from kvstore.watchdog.loading_peers import STALLED_S, LoadingPeers
 
 
-def test_member_when_its_load_hangs_or_starts_again_and_again_then_counts_as_down(monkeypatch):
+def test_loading_member_counts_as_down_once_its_progress_stalls(monkeypatch):
     service = Mock()
     peers, member = LoadingPeers(service), SimpleNamespace(node_id="node3", member_id="m")
     monkeypatch.setattr(loading_peers, "share_in_reply", lambda reply, _: reply["share"])

@@ -11,18 +11,18 @@ def _cells(seconds: dict[str, list[float | None]]) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
-def test_time_is_the_median_and_its_ratio_that_of_the_rounds() -> None:
+def test_benchmark_table_shows_the_median_time_and_the_per_round_ratio() -> None:
     """In the second round the machine was slow: that changes no ratio."""
     seconds: dict[str, list[float | None]] = {"redis": [1, 5, 1.2], "primary": [2, 10, 2.4]}
 
     assert _cells(seconds) == ["add", "1.20 s", "2.40 s (2.00)"]
 
 
-def test_before_is_beside_the_same_node_now() -> None:
+def test_benchmark_table_compares_the_old_version_with_the_same_node_role() -> None:
     seconds: dict[str, list[float | None]] = {"secondary": [2, 2], "before: secondary": [8, 8]}
 
     assert _cells(seconds) == ["add", "2.00 s", "8.00 s (4.00)"]
 
 
-def test_job_that_failed_once_has_no_time() -> None:
+def test_benchmark_table_shows_no_time_for_a_job_that_failed_once() -> None:
     assert _cells({"redis": [1, 1], "primary": [None, 2]}) == ["add", "1.00 s", "fails"]

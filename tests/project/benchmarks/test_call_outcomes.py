@@ -11,7 +11,7 @@ def calls(*lines: str) -> list[Call]:
     return [Call.parse(f"{line}\n") for line in lines]
 
 
-def test_call_that_fails_counts_as_an_error_and_the_wait_goes_on() -> None:
+def test_failover_benchmark_measures_the_wait_from_a_failed_call_to_the_next_success() -> None:
     """A caller waits from its first try until an answer that is no error."""
     reported = calls("10 11 k:0:0 Error: gone away", "11.5 12 k:0:1 ", "12.5 13 k:0:2 ")
 
@@ -21,7 +21,7 @@ def test_call_that_fails_counts_as_an_error_and_the_wait_goes_on() -> None:
     assert second == FaultImpact()
 
 
-def test_increment_that_was_acknowledged_and_is_not_there_is_lost() -> None:
+def test_failover_benchmark_counts_a_missing_acknowledged_increment_as_lost() -> None:
     """An error promises nothing, so only the second key is missed."""
     reported = calls("20 21 k:0:0 Error: gone away", "21 22 k:0:1 ")
 
@@ -30,7 +30,7 @@ def test_increment_that_was_acknowledged_and_is_not_there_is_lost() -> None:
     assert (second.errors, second.lost, second.twice) == (1, 1, 0)
 
 
-def test_rest_between_two_calls_is_no_wait() -> None:
+def test_failover_benchmark_does_not_count_pauses_between_calls_as_waiting() -> None:
     reported, values = calls("10 10.5 k:0:0 "), {"k:0:0": 1}
 
     resting, _ = impact_per_round(reported, ROUNDS, values, end_s=14, pause_s=3)
@@ -39,7 +39,7 @@ def test_rest_between_two_calls_is_no_wait() -> None:
     assert (resting.wait_s, hung.wait_s) == (0.5, 5.5)
 
 
-def test_key_that_holds_two_was_incremented_twice() -> None:
+def test_failover_benchmark_counts_a_double_increment_as_a_duplicate() -> None:
     """Whatever the program was told."""
     reported = calls("10 11 k:0:0 Error: gone away", "12 13 k:0:1 ")
 
@@ -48,7 +48,7 @@ def test_key_that_holds_two_was_incremented_twice() -> None:
     assert first.twice == 2
 
 
-def test_caller_without_an_answer_waits_until_the_end() -> None:
+def test_failover_benchmark_counts_an_unanswered_caller_as_waiting_until_the_end() -> None:
     """Its calls fail, or the last one never ends. The other callers of the program don't matter."""
     reported = calls(
         "10 11 k:0:0 Error: gone away", "19 20 k:1:0 ", "20.5 21 k:2:0 ", "28 29 k:2:1 "

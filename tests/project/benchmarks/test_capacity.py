@@ -39,7 +39,9 @@ def readings(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_script_prints_the_rates_between_two_readings(readings, capsys) -> None:
+def test_capacity_estimator_prints_call_rates_between_two_commandstats_dumps(
+    readings, capsys
+) -> None:
     main(["first", "second"])
 
     rows = capsys.readouterr().out.splitlines()[2:-2]
@@ -56,7 +58,9 @@ def test_script_prints_the_rates_between_two_readings(readings, capsys) -> None:
         ("first second --seconds 0", "1 or more"),
     ],
 )
-def test_wrong_readings_get_no_verdict(readings, capsys, arguments: str, error: str) -> None:
+def test_capacity_estimator_rejects_invalid_input(
+    readings, capsys, arguments: str, error: str
+) -> None:
     with pytest.raises(SystemExit):
         main(arguments.split())
 
@@ -75,7 +79,9 @@ def test_wrong_readings_get_no_verdict(readings, capsys, arguments: str, error: 
         ("evalsha", "script: rate limit", 300),
     ],
 )
-def test_cost_is_a_measured_row_plus_the_commands_own_work(name, row, added_us) -> None:
+def test_estimated_command_cost_is_a_measured_base_plus_its_scaled_redis_time(
+    name, row, added_us
+) -> None:
     """Its own work is the time in Redis, multiplied by the median factor of long commands."""
     figures = costs(100)
     figures["rows"][row] = {**figures["rows"][row], "kv_unpipelined": 7}
@@ -87,14 +93,14 @@ def test_cost_is_a_measured_row_plus_the_commands_own_work(name, row, added_us) 
 @pytest.mark.parametrize(
     ("percent", "verdict"), [(50, "It fits"), (51, "It leaves too little"), (101, "It does not")]
 )
-def test_verdict_follows_the_pages_limit(percent: int, verdict: str) -> None:
+def test_capacity_verdict_uses_the_documented_cpu_limit(percent: int, verdict: str) -> None:
     used = {"get": Usage(calls=4000), "set": Usage(calls=6000)}
 
     assert f"Plan for {ROOMY_PERCENT_MAX} % of a core" in PAGE
     assert f"{percent} % of a core (Z80). {verdict}" in report(costs(10 * percent), used, 10)
 
 
-def test_largest_size_is_what_a_node_copies_in_ten_minutes() -> None:
+def test_largest_advised_data_size_is_what_a_full_sync_copies_in_ten_minutes() -> None:
     rows = [
         {"system": "kv", "operation": "empty", "memory_mib": 50},
         {"system": "kv", "operation": "start", "memory_mib": 562},
@@ -106,7 +112,7 @@ def test_largest_size_is_what_a_node_copies_in_ten_minutes() -> None:
     assert "20 million such keys, or 5 GiB" in text
 
 
-def test_readme_gives_the_range_of_all_commands() -> None:
+def test_cost_summary_gives_the_range_and_median_of_the_ratios_to_redis() -> None:
     summary = cost_ratios_summary(costs(100))
 
     assert "takes 2 to 45 times" in summary

@@ -21,12 +21,12 @@ from benchmarks.record_jobs import JOBS, WARM_UP_JOBS, cut_recording
 
 
 @pytest.mark.slow
-def test_in_process_work_runs_with_this_tree() -> None:
+def test_in_process_benchmark_runs_against_the_current_source() -> None:
     """It uses the store's and the script worker's own interfaces, and checks every reply."""
     run_work(ROOT, in_process_work.OPERATIONS)
 
 
-def test_count_is_that_of_the_work_less_the_baseline() -> None:
+def test_instruction_and_syscall_counts_exclude_the_baseline() -> None:
     count = in_process_work.COUNT
     totals = (999_999, 1000, 1000 + 7 * count)
     dumps = [b"events: Ir\nfn=(1) main\n0 3\n\ntotals: %d\n" % total for total in totals]
@@ -38,7 +38,7 @@ def test_count_is_that_of_the_work_less_the_baseline() -> None:
     assert found == 2 * [{"instructions": 7, "system_calls": 1}]
 
 
-def test_counts_that_differ_by_more_than_a_hundredth_are_refused() -> None:
+def test_cost_benchmark_fails_if_repeated_counts_differ_by_over_one_percent() -> None:
     def rows(instructions: int) -> costs.Rows:
         return {"HSET": {"before": {"instructions": 9}, "after": {"instructions": instructions}}}
 
@@ -47,7 +47,7 @@ def test_counts_that_differ_by_more_than_a_hundredth_are_refused() -> None:
         costs.check_repeats(rows(1000), rows(989))
 
 
-def test_table_has_both_counts_and_their_ratio() -> None:
+def test_cost_table_shows_before_and_after_counts_with_their_ratio() -> None:
     sides = {"before": {"sleeps": 8, "commits": 0}, "after": {"sleeps": 4, "commits": 0}}
 
     row = costs_table({"rows": {"GET": sides}}).splitlines()[-1]
@@ -56,7 +56,7 @@ def test_table_has_both_counts_and_their_ratio() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the counts need Linux")
-def test_costs_when_tools_are_missing_then_says_what_to_install(
+def test_cost_benchmark_says_how_to_install_missing_valgrind_and_strace(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -66,7 +66,7 @@ def test_costs_when_tools_are_missing_then_says_what_to_install(
     assert capsys.readouterr().err.endswith("apt-get install valgrind strace\n")
 
 
-def test_checkout_when_there_is_no_such_revision_then_says_so(tmp_path: Path) -> None:
+def test_benchmark_checkout_rejects_an_unknown_git_revision(tmp_path: Path) -> None:
     with pytest.raises(LoadError, match="nor a revision"):
         checkout("no-such-revision", tmp_path / "export")
 
@@ -90,7 +90,7 @@ def test_bytecodes_of_all_threads_are_counted(tmp_path: Path) -> None:
     assert int(output) == pytest.approx(2 * 3 * 30_000, rel=0.02)
 
 
-def test_recording_has_whole_jobs_and_survives_its_file() -> None:
+def test_traffic_recording_holds_whole_jobs_and_round_trips_through_json() -> None:
     job = [Step(0, [[b"LPUSH", b"\xff\x00"]], [(0, ":1")]), Step(1, [[b"BRPOP"]], [(1, "[$$]")])]
 
     recording = cut_recording("queue", iter(job * 100), b"LPUSH")
@@ -103,7 +103,7 @@ def test_recording_has_whole_jobs_and_survives_its_file() -> None:
 
 
 @pytest.mark.cluster
-def test_recorded_jobs_get_the_replies_that_redis_gave(tmp_path: Path) -> None:
+def test_replayed_library_traffic_gets_the_replies_that_redis_gave(tmp_path: Path) -> None:
     cluster = KVCluster(nodes=1)
     cluster.flags = ("--fsync", "no")
     try:

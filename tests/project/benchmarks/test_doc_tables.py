@@ -16,7 +16,7 @@ def _cells(table: str, title: str) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")][1:]
 
 
-def test_jobs_a_second_are_the_count_in_the_jobs_name_by_its_median_time() -> None:
+def test_job_rate_is_the_job_count_divided_by_the_median_time() -> None:
     seconds = {"redis": [0.5, 9, 0.4], "primary": [2]}
     runs = [
         {"application": name, "job": f"{name} 6.9.0: {job}", "seconds": seconds}
@@ -26,7 +26,7 @@ def test_jobs_a_second_are_the_count_in_the_jobs_name_by_its_median_time() -> No
     assert _cells(job_rates_table({"runs": runs}), "BullMQ, 50") == ["2,200", "550"]
 
 
-def test_site_is_shown_with_its_load_and_its_worst_round_for_each_tls_group() -> None:
+def test_web_site_benchmark_summary_shows_the_worst_round_per_tls_group() -> None:
     run = {"client": "kv-proxy", "fault": "kill", "tree": "", "errors": 1200, "lost": 2, "twice": 3}
     figures = {
         "load": {"processes": 3, "threads": 20, "rate": 90},
@@ -43,7 +43,7 @@ def test_site_is_shown_with_its_load_and_its_worst_round_for_each_tls_group() ->
     assert _cells(summary, "is killed")[1:] == ["1.5 s / 3.0 s", "1,200 / 7", "2 / 2", "3 / 3"]
 
 
-def test_all_figures_are_of_one_version_on_one_machine() -> None:
+def test_all_published_benchmarks_come_from_one_version_and_machine() -> None:
     names = {name for name, _ in PAGE_TABLES.values()}
     machines = (load_results(name)["machine"] for name in names)
 

@@ -30,7 +30,7 @@ NO_HARM = {"errors": 0, "lost": 0, "twice": 0, "overwritten": 0}
         ("k=paid timeout", b"unpaid", {"errors": 1}),
     ],
 )
-def test_call_is_judged_by_its_reply_and_its_key_in_the_round_in_which_it_ended(call, stored, harm):
+def test_library_benchmark_classifies_a_call_by_its_reply_and_the_stored_value(call, stored, harm):
     rounds = [FaultRound("kill", 10.0, None), FaultRound("primary", 20.0, None)]
 
     found = count_outcomes([Call.parse(f"5 21 {call}\n")], rounds, {"k": stored} if stored else {})
@@ -38,7 +38,9 @@ def test_call_is_judged_by_its_reply_and_its_key_in_the_round_in_which_it_ended(
     assert found == [NO_HARM | {"calls": 0}, NO_HARM | harm | {"calls": 1}]
 
 
-def test_library_without_its_runtime_is_skipped_with_a_message(monkeypatch, tmp_path: Path, capsys):
+def test_library_benchmark_skips_a_library_whose_runtime_is_missing(
+    monkeypatch, tmp_path: Path, capsys
+):
     monkeypatch.setenv("PATH", str(tmp_path))
     names = ["ioredis", "redis-rb", "phpredis", "go-redis"]
     installers = {name: library_defaults.SHOPS[name].install for name in names}
@@ -53,7 +55,7 @@ def run(library: str, settings: str, fault: str, **harm: int) -> dict[str, objec
     return names | NO_HARM | harm
 
 
-def test_tables_add_up_the_right_runs_and_show_what_was_not_measured() -> None:
+def test_library_benchmark_tables_sum_matching_runs_and_mark_unmeasured_cells() -> None:
     runs = [
         run("redis-rb", "default", "primary", errors=1, twice=1),
         run("redis-rb", "default", "behind", errors=2),
@@ -72,13 +74,13 @@ def test_tables_add_up_the_right_runs_and_show_what_was_not_measured() -> None:
     ]
 
 
-def test_library_that_was_not_measured_has_no_row() -> None:
+def test_library_benchmark_table_omits_unmeasured_libraries() -> None:
     rows = defaults_rows([run("ioredis", "default", "primary")])
 
     assert [row[0] for row in rows] == ["ioredis 5.3"]
 
 
-def test_tables_have_each_fault_and_advise_the_settings_that_were_measured() -> None:
+def test_library_benchmark_tables_cover_every_fault_and_advise_only_measured_settings() -> None:
     programs = "".join(path.read_text() for path in libraries.CLIENTS.glob("shop.*"))
 
     assert [*library_tables.FAULTS] == [*library_defaults.FAULTS]

@@ -34,7 +34,7 @@ def _ping() -> Steps:
     yield [[b"PING"]]
 
 
-def test_run_when_a_reply_is_an_error_then_fails(pair: Pair) -> None:
+def test_load_generator_fails_on_an_error_reply(pair: Pair) -> None:
     client, server = pair
     server.sendall(b"-ERR refused\r\n")
 
@@ -42,7 +42,7 @@ def test_run_when_a_reply_is_an_error_then_fails(pair: Pair) -> None:
         run_exchanges([client], _ping, 1)
 
 
-def test_run_when_a_delivery_is_missing_then_fails(
+def test_load_generator_fails_on_a_missing_delivery(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(exchange_load, "STALL_S_MAX", 0)
@@ -53,7 +53,7 @@ def test_run_when_a_delivery_is_missing_then_fails(
         run_exchanges([client], _ping, 1, deliveries=1)
 
 
-def test_subscriber_counts_a_message_when_its_last_byte_arrives(pair: Pair) -> None:
+def test_benchmark_subscriber_counts_only_complete_messages(pair: Pair) -> None:
     client, server = pair
     server.sendall(b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n")
     subscriber = Subscriber(client, b"news", b"hello")
@@ -83,14 +83,14 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("load", LOADS, ids=lambda load: load.name)
-def test_load_when_it_is_sent_then_passes_its_check(load: Load, port: int) -> None:
+def test_every_benchmark_workload_passes_its_result_check(load: Load, port: int) -> None:
     with load.run(port, 100) as send:
         assert send().rps > 0
 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", ["set", "script-50c", "watch", "queue-stream", "session", "page"])
-def test_load_when_nothing_is_sent_then_fails_its_check(name: str, port: int) -> None:
+def test_workload_result_check_fails_if_nothing_was_sent(name: str, port: int) -> None:
     (load,) = (load for load in LOADS if load.name == name)
 
     with pytest.raises(LoadError), load.run(port, 100):
@@ -98,7 +98,7 @@ def test_load_when_nothing_is_sent_then_fails_its_check(name: str, port: int) ->
 
 
 @pytest.mark.cluster
-def test_sets_in_sessions_are_stored(port: int) -> None:
+def test_session_workload_stores_its_set_values(port: int) -> None:
     set_in_sessions(port, connections=5, requests=50, keys=1, value=b"in a session")
 
     check_by_resp(port, 1, b"in a session", 50)
@@ -121,7 +121,7 @@ def _load(own_generator_us: float, redis_generator_us: float) -> Figures:
         ((250, 250), ["≥ 1,000 (300)", "≥ 4,000 (30.0)", "unknown"]),
     ],
 )
-def test_rate_when_the_generator_is_slower_than_the_primary_then_is_a_bound(
+def test_rate_limited_by_the_load_generator_is_shown_as_a_lower_bound(
     generator_us: tuple[float, float], cells: list[str]
 ) -> None:
     row = traffic_table({"loads": {"jobs": _load(*generator_us)}}).splitlines()[-1]
@@ -129,7 +129,7 @@ def test_rate_when_the_generator_is_slower_than_the_primary_then_is_a_bound(
     assert [cell.strip() for cell in row.strip("|").split("|")] == ["jobs", *cells, "10.00"]
 
 
-def test_ratio_for_the_manual_when_redis_outran_the_load_generator_then_is_a_bound() -> None:
+def test_ratio_to_redis_is_shown_as_an_upper_bound_if_redis_outran_the_load_generator() -> None:
     loads = {"queue-list": _load(10, 10), "queue-stream": _load(50, 50)}
 
     for load in loads.values():
@@ -140,7 +140,7 @@ def test_ratio_for_the_manual_when_redis_outran_the_load_generator_then_is_a_bou
     assert [row.split("|")[2].strip() for row in rows] == ["0.25", "≤ 0.25"]
 
 
-def test_summary_when_one_run_has_a_save_then_its_processor_time_counts() -> None:
+def test_benchmark_summary_uses_the_median_rate_but_the_mean_cpu_time() -> None:
     summary = summarize([Run(900, 10, 5, 1), Run(100, 70, 5, 1), Run(1000, 10, 5, 1)])
 
     assert (summary["rps"], summary["system_us"]) == (900, 30)

@@ -55,7 +55,7 @@ def needs(program: str) -> pytest.MarkDecorator:
         pytest.param("promtool check config prometheus.yml", marks=needs("promtool")),
     ],
 )
-def test_file_when_its_own_program_checks_it_then_it_is_valid(command: str):
+def test_each_deployment_file_passes_its_tools_validator(command: str):
     done = subprocess.run(command.split(), cwd=DEPLOY, capture_output=True, text=True, check=False)
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -66,7 +66,7 @@ def test_file_when_its_own_program_checks_it_then_it_is_valid(command: str):
 @pytest.mark.parametrize(
     "files", [[UNIT], [PROXY_UNIT], [PROXY_UNIT, PROXY_SOCKET]], ids=lambda files: files[-1].name
 )
-def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path, files: list[Path]):
+def test_systemd_units_pass_systemd_analyze_verify(tmp_path: Path, files: list[Path]):
     """Only the paths are changed to those of this machine."""
     for file in files:
         unit = file.read_text().replace("/opt/kv-proxy/bin/kv-proxy", sys.executable)
@@ -86,7 +86,7 @@ def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path, file
 # ---- systemd and logrotate -----------------------------------------------------------------------
 
 
-def test_unit_when_a_node_exits_permanently_then_is_not_started_again():
+def test_systemd_does_not_restart_a_node_after_a_permanent_failure():
     """The unit lists the exit statuses after which a start does not help."""
     unit = ConfigParser(strict=False)
     unit.read(UNIT)
@@ -98,7 +98,7 @@ def test_unit_when_a_node_exits_permanently_then_is_not_started_again():
     ]
 
 
-def test_unit_when_the_settings_are_those_of_the_page_then_the_node_starts(tmp_path: Path):
+def test_systemd_unit_flags_parse_with_the_production_guides_config(tmp_path: Path):
     """This machine is the first of the three."""
     page = (ROOT / "docs/PRODUCTION.md").read_text()
     (toml,) = re.findall(r"^host = .+?(?=^END)", page, re.MULTILINE | re.DOTALL)
@@ -118,17 +118,17 @@ def proxy_service() -> Mapping[str, str]:
     return unit["Service"]
 
 
-def test_proxy_unit_when_it_stops_then_the_proxy_has_time_to_drain():
+def test_proxy_systemd_stop_timeout_exceeds_the_drain_time():
     assert int(proxy_service()["TimeoutStopSec"]) > DRAIN_S
 
 
-def test_proxy_unit_when_the_proxy_exits_then_only_wrong_arguments_prevent_a_restart():
+def test_systemd_restarts_the_proxy_except_after_a_usage_error():
     service = proxy_service()
 
     assert (service["Restart"], service["RestartPreventExitStatus"]) == ("always", str(EXIT_USAGE))
 
 
-def test_proxy_unit_when_the_settings_are_those_of_the_page_then_the_proxy_takes_them(
+def test_proxy_systemd_unit_flags_parse_with_the_production_guides_settings(
     monkeypatch: pytest.MonkeyPatch,
 ):
     service, page = proxy_service(), (ROOT / "docs/PRODUCTION.md").read_text()
@@ -149,7 +149,7 @@ def test_proxy_unit_when_the_settings_are_those_of_the_page_then_the_proxy_takes
 
 @pytest.mark.cluster
 @needs("logrotate")
-def test_log_when_it_is_rotated_then_the_node_goes_on_in_the_same_file(tmp_path: Path):
+def test_node_keeps_logging_to_the_same_file_after_logrotate(tmp_path: Path):
     """The node goes on at the beginning of the empty file, and no line is lost.
 
     Many systems let new directories be written by their group.
@@ -181,7 +181,7 @@ def test_log_when_it_is_rotated_then_the_node_goes_on_in_the_same_file(tmp_path:
 # ---- Containers ----------------------------------------------------------------------------------
 
 
-def test_image_has_all_that_pip_needs():
+def test_dockerfile_copies_every_file_that_pip_install_needs():
     dockerfile = (DEPLOY / "Dockerfile").read_text()
     copied = " ".join(re.findall(r"^COPY (.+) \S+$", dockerfile, re.MULTILINE)).split()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -224,7 +224,7 @@ def is_ready(http_port: int) -> bool:
         ("kubernetes.yaml", ["kv-0.kv", "kv-1.kv", "kv-2.kv"]),
     ],
 )
-def test_containers_when_their_nodes_run_here_then_all_are_ready(
+def test_nodes_become_ready_with_the_compose_and_kubernetes_flags(
     file: str, hosts: list[str], tmp_path: Path
 ):
     """Docker and Kubernetes are not there, but the same processes with the same flags."""
@@ -255,5 +255,5 @@ def test_containers_when_their_nodes_run_here_then_all_are_ready(
         ("keepalived.conf", r"http://127.0.0.1:(\d+)/"),
     ],
 )
-def test_checks_go_to_the_port_that_the_nodes_open(file: str, pattern: str):
+def test_health_checks_in_deployment_files_use_the_nodes_http_port(file: str, pattern: str):
     assert {*re.findall(pattern, (DEPLOY / file).read_text())} == {HTTP_PORT}

@@ -103,13 +103,13 @@ def pod_specs(objects):
 
 
 @BOTH
-def test_chart_passes_lint(values):
+def test_helm_chart_passes_lint(values):
     done = helm("lint", "--strict", values=values)
 
     assert done.returncode == 0, done.stdout
 
 
-def test_chart_has_the_version_of_the_program_and_a_schema_for_each_value():
+def test_helm_chart_has_the_program_version_and_a_schema_for_each_value():
     chart, values = (
         yaml.safe_load((CHART / name).read_text()) for name in ("Chart.yaml", "values.yaml")
     )
@@ -121,7 +121,7 @@ def test_chart_has_the_version_of_the_program_and_a_schema_for_each_value():
         assert "properties" not in each or each["properties"].keys() == values[name].keys()
 
 
-def test_manifest_is_generated_from_the_chart():
+def test_kubernetes_manifest_matches_the_rendered_helm_chart():
     generated = subprocess.check_output([ROOT / "deploy/helm/manifest.sh"], text=True)
 
     assert (ROOT / "deploy/kubernetes.yaml").read_text() == generated, "run `make manifest`"
@@ -152,7 +152,7 @@ def test_manifest_is_generated_from_the_chart():
         ({"resources": {"requests": {"cpu": 1}, "limits": {"cpu": "500m"}}}, "above its limit"),
     ],
 )
-def test_values_that_can_not_work_are_refused_with_the_reason(values, reason):
+def test_helm_chart_rejects_invalid_values_with_a_reason(values, reason):
     done = helm("template", "kv", values=values)
 
     assert done.returncode == 1
@@ -160,7 +160,7 @@ def test_values_that_can_not_work_are_refused_with_the_reason(values, reason):
 
 
 @pytest.mark.parametrize(("limit", "request_"), [("500m", "500m"), (0.5, 0.5), (2, "1")])
-def test_default_request_is_lowered_to_a_limit(limit, request_):
+def test_helm_chart_lowers_the_default_cpu_request_to_the_cpu_limit(limit, request_):
     documents = render({"resources": {"limits": {"cpu": limit}}})
 
     nodes = [c for pod in pod_specs(documents) for c in pod["containers"] if c["name"] == "kv"]
@@ -183,7 +183,7 @@ def test_each_container_is_restricted_and_mounts_only_volumes_that_exist(values)
 
 
 @pytest.mark.parametrize(("values", "size", "limit_mib"), [({}, 3, 1024), (EVERYTHING, 5, 4096)])
-def test_node_takes_its_flags(tmp_path, values, size, limit_mib):
+def test_node_accepts_the_flags_that_the_helm_chart_renders(tmp_path, values, size, limit_mib):
     objects = render({**values, "tls": {}})
     for name, text in objects["Secret", "kv-store"]["data"].items():
         (tmp_path / name).write_bytes(base64.b64decode(text))
@@ -212,7 +212,7 @@ def test_probes_and_prometheus_use_tls_if_the_nodes_do():
     assert objects["ServiceMonitor", "kv"]["spec"]["endpoints"][0]["scheme"] == "https"
 
 
-def test_hooks_are_no_nodes_but_may_reach_them():
+def test_network_policy_lets_helm_hook_jobs_reach_the_nodes():
     objects = render(EVERYTHING)
 
     jobs = [each for (kind, _), each in objects.items() if kind == "Job"]
@@ -234,13 +234,13 @@ def test_hooks_are_no_nodes_but_may_reach_them():
         ({"restore": {"file": "", "volume": CLAIM}}, []),
     ],
 )
-def test_claim_is_in_one_volume_at_most(values, expected):
+def test_helm_chart_uses_a_shared_backup_and_restore_pvc_in_one_volume_at_most(values, expected):
     volumes = render(values)["StatefulSet", "kv"]["spec"]["template"]["spec"]["volumes"]
 
     assert [each["name"] for each in volumes if "persistentVolumeClaim" in each] == expected
 
 
-def test_values_reach_the_pods_that_they_are_for():
+def test_helm_values_reach_the_node_and_hook_pods():
     objects = render(EVERYTHING | CONTAINERS)
 
     nodes, job = (
@@ -273,7 +273,7 @@ def test_values_reach_the_pods_that_they_are_for():
         assert hook["resources"]["limits"] == {"cpu": "200m", "memory": "128Mi"}
 
 
-def test_job_before_the_first_sync_needs_no_other_object():
+def test_helm_pre_upgrade_job_depends_on_no_other_kubernetes_object():
     pod = render(EVERYTHING)["Job", "kv-before-upgrade"]["spec"]["template"]["spec"]
 
     assert [each["secret"]["optional"] for each in pod["volumes"]] == [True, True]
@@ -281,7 +281,7 @@ def test_job_before_the_first_sync_needs_no_other_object():
     assert "envFrom" not in pod["containers"][0]
 
 
-def test_two_aliases_share_no_object_and_no_pod(tmp_path):
+def test_two_aliases_of_the_helm_chart_share_no_object_or_pod(tmp_path):
     no_ids = {"podSecurityContext": {"runAsUser": "", "fsGroup": None}}
     values = {
         "global": {"imageRegistry": "example.com"},
@@ -308,7 +308,7 @@ def test_two_aliases_share_no_object_and_no_pod(tmp_path):
 
 
 @pytest.mark.parametrize("is_dependency", [False, True], ids=["alone", "as a dependency"])
-def test_release_of_0_9_0_keeps_its_names_and_immutable_fields(tmp_path, is_dependency):
+def test_helm_chart_keeps_the_object_names_and_immutable_fields_of_0_9_0(tmp_path, is_dependency):
     objects = render({}, chart=parent_chart(tmp_path, "cache") if is_dependency else CHART)
 
     assert objects.keys() >= {("Service", "kv"), ("Service", "kv-store"), ("Secret", "kv-store")}
@@ -318,7 +318,7 @@ def test_release_of_0_9_0_keeps_its_names_and_immutable_fields(tmp_path, is_depe
     assert spec["volumeClaimTemplates"][0]["kind"] == "PersistentVolumeClaim"
 
 
-def test_values_that_0_9_0_lacked_may_be_missing(tmp_path):
+def test_helm_chart_renders_with_the_values_file_of_0_9_0(tmp_path):
     """``helm upgrade --reuse-values`` takes the old chart's values.yaml in place of the new one."""
     old_names = """size image imagePullPolicy imagePullSecrets cpu memory maxMemoryPolicy storage auth
         users tls backups restore serviceMonitor networkPolicy extraArgs nodeSelector tolerations"""

@@ -20,7 +20,7 @@ PANELS = ROOT / "deploy/grafana.json"
 STATES = ROOT / "tests/project/deploy/alert_states.yml"
 
 
-def test_alerts_when_nodes_are_down_then_some_need_no_figure_of_theirs() -> None:
+def test_some_alerts_fire_without_any_metrics_from_the_nodes() -> None:
     """Whatever else is compared with a figure that nobody sends any more is never true."""
     rules = re.findall(r"expr: (.+)", RULES.read_text())
 
@@ -28,7 +28,7 @@ def test_alerts_when_nodes_are_down_then_some_need_no_figure_of_theirs() -> None
     assert any(re.match(r"up == 0\b", rule) for rule in rules)
 
 
-def test_alerts_have_a_state_each_in_which_they_are_tried() -> None:
+def test_every_alert_has_a_promtool_test_case() -> None:
     """Where Prometheus' promtool is installed, it tries them."""
     names = set(re.findall(r"alert: (\w+)", RULES.read_text()))
     fired = set(re.findall(r"alertname: (\w+)\n +exp_alerts:", STATES.read_text()))
@@ -37,14 +37,14 @@ def test_alerts_have_a_state_each_in_which_they_are_tried() -> None:
         subprocess.run([promtool, "test", "rules", str(STATES)], check=True, capture_output=True)
 
 
-def test_figures_in_rules_and_panels_are_those_of_a_node() -> None:
+def test_alerts_and_dashboards_use_only_metrics_that_nodes_export() -> None:
     metrics = (ROOT / "kvstore/http/metrics.py").read_text()
     for path in (RULES, PANELS):
         for name in set(re.findall(r"\bkv_[a-z_]+", path.read_text())):
             assert name.removesuffix("_total").removesuffix("_bucket") in metrics, name
 
 
-def test_panels_fit_any_interval_of_prometheus() -> None:
+def test_grafana_panels_use_rate_interval_for_every_range() -> None:
     """By default it asks once a minute, and then no rate can be told from the last minute."""
     assert set(re.findall(r"\[([^\]\s]+)\]", PANELS.read_text())) == {"$__rate_interval"}
 
@@ -57,7 +57,7 @@ def test_panels_fit_any_interval_of_prometheus() -> None:
         (ModuleType("prometheus_client"), b"cannot import name 'CollectorRegistry'"),
     ],
 )
-def test_metrics_when_the_package_does_not_fit_then_the_answer_says_how(
+def test_metrics_endpoint_explains_a_missing_or_broken_prometheus_client(
     installed: ModuleType | None, why: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """None: Python finds no such package."""

@@ -40,7 +40,9 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("story", STORIES)
-def test_guides_when_followed_then_each_step_prints_what_the_page_shows(reader: Reader, story: str):
+def test_each_step_of_the_operations_guides_prints_the_documented_output(
+    reader: Reader, story: str
+):
     reader.set_up_production()
 
     STORIES[story](reader)
@@ -48,9 +50,7 @@ def test_guides_when_followed_then_each_step_prints_what_the_page_shows(reader: 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("story", ["new_address", "majority", "survivor_alone", "flushall"])
-def test_guides_when_each_block_is_interrupted_and_pasted_twice_then_they_still_work(
-    reader: Reader, story: str
-):
+def test_guide_steps_still_work_if_interrupted_and_repeated(reader: Reader, story: str):
     reader = RepeatingReader(reader.machines)
     reader.set_up_production()
 
@@ -59,9 +59,7 @@ def test_guides_when_each_block_is_interrupted_and_pasted_twice_then_they_still_
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("story", ["majority", "survivor_alone"])
-def test_released_guides_when_followed_without_the_script_then_they_still_work(
-    reader: Reader, tmp_path: Path, story: str
-):
+def test_operations_guides_of_0_11_0_still_work(reader: Reader, tmp_path: Path, story: str):
     """Their shell blocks did what deploy/nodes.sh does, and operators may have kept them."""
     guides = [tmp_path / page.name for page in GUIDES]
     for page in guides:
@@ -72,7 +70,7 @@ def test_released_guides_when_followed_without_the_script_then_they_still_work(
     STORIES[story](reader)
 
 
-def test_every_block_of_the_guides_is_a_step_on_known_machines_or_its_output():
+def test_every_code_block_in_the_guides_is_a_runnable_step_or_its_output():
     for page in (*GUIDES, OUTPUTS):
         blocks = sum(1 + bool(step.shown) for step in steps(page))
 
@@ -80,7 +78,7 @@ def test_every_block_of_the_guides_is_a_step_on_known_machines_or_its_output():
         assert {name for step in steps(page) for name in step.machines} <= ADDRESSES.keys()
 
 
-def test_every_step_of_the_guides_is_in_a_story(monkeypatch: pytest.MonkeyPatch):
+def test_every_guide_step_is_run_by_a_test_scenario(monkeypatch: pytest.MonkeyPatch):
     taken: set[Step] = set()
     monkeypatch.setattr(Reader, "take", lambda _, step: taken.add(step))
     monkeypatch.setattr(Reader, "wait_until_no_backup_is_due", Mock())
@@ -104,7 +102,7 @@ def test_every_step_of_the_guides_is_in_a_story(monkeypatch: pytest.MonkeyPatch)
         ("The last good backup is 5s old.\nHealthy:", "Healthy:"),
     ],
 )
-def test_comparison_when_a_result_differs_then_it_notices(shown: str, other: str):
+def test_guide_output_comparison_detects_meaningful_differences(shown: str, other: str):
     assert comparable("kv-cluster status", shown) != comparable("kv-cluster status", other)
 
 

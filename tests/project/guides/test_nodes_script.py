@@ -56,7 +56,7 @@ def run(admin: Path, arguments: str, failing: str = "no call") -> subprocess.Com
 @pytest.mark.parametrize(
     "arguments", ["", "start one", "upgrade HEAD", "restore-alone a.kv one two", "configure one -n"]
 )
-def test_script_when_arguments_are_wrong_then_it_only_prints_its_usage(admin: Path, arguments: str):
+def test_nodes_sh_only_prints_its_usage_for_invalid_arguments(admin: Path, arguments: str):
     done = run(admin, arguments)
 
     assert (done.returncode, done.stderr) == (2, run(admin, "restore --help").stdout)
@@ -90,7 +90,7 @@ def test_script_when_arguments_are_wrong_then_it_only_prints_its_usage(admin: Pa
         ("keep-newer a.kv bucket", "lsf", "found no backup", "copyto"),
     ],
 )
-def test_script_when_a_step_fails_then_it_goes_no_further(
+def test_nodes_sh_stops_at_the_first_failed_step(
     admin: Path, arguments: str, failing: str, error: str, never_called: str
 ):
     done = run(admin, arguments, failing)
@@ -103,7 +103,7 @@ def test_script_when_a_step_fails_then_it_goes_no_further(
 @pytest.mark.parametrize(
     ("entry", "files"), [(9, {"a.kv": 10, "a.kv.survivor": 9}), (11, {"a.kv": 11})]
 )
-def test_keep_newer_keeps_the_file_with_the_later_entry(
+def test_nodes_sh_keep_newer_picks_the_backup_with_the_higher_log_index(
     admin: Path, entry: int, files: dict[str, int]
 ):
     (admin / "a.kv").write_text(str(entry))
@@ -113,7 +113,7 @@ def test_keep_newer_keeps_the_file_with_the_later_entry(
 
 
 @pytest.mark.parametrize("command", ["configure", "upgrade HEAD"])
-def test_script_when_no_node_may_fail_then_it_changes_only_one_that_is_stopped(
+def test_nodes_sh_restarts_no_running_node_if_the_cluster_tolerates_no_failure(
     admin: Path, command: str
 ):
     (admin / "tolerated").write_text("0")
@@ -123,7 +123,7 @@ def test_script_when_no_node_may_fail_then_it_changes_only_one_that_is_stopped(
     assert run(admin, f"{command} one", failing="is-active").returncode == 0
 
 
-def test_restore_when_repeated_after_half_a_move_then_the_old_data_is_in_one_directory(admin: Path):
+def test_nodes_sh_restore_resumes_an_interrupted_move_of_the_old_data(admin: Path):
     for path in (admin / "kv-store.before-unfinished/log", admin / "kv-store/state.db"):
         path.parent.mkdir()
         path.touch()
@@ -134,14 +134,14 @@ def test_restore_when_repeated_after_half_a_move_then_the_old_data_is_in_one_dir
 
 
 @pytest.mark.parametrize("command", ["configure", "upgrade HEAD", "restore a.kv"])
-def test_wait_names_its_node_and_its_reason_once(admin: Path, command: str):
+def test_nodes_sh_says_once_which_node_it_waits_for_and_why(admin: Path, command: str):
     said = run(admin, f"{command} one", failing="--wait --timeout").stdout
 
     assert "Waiting until one has loaded its data" in said
     assert said.count("Still waiting: one is loading\n") == 1
 
 
-def test_wait_goes_on_for_as_long_as_the_node_loads_more(admin: Path):
+def test_nodes_sh_keeps_waiting_while_a_node_makes_loading_progress(admin: Path):
     (admin / "loading").write_text(
         "100"
     )  # The load takes this many rounds, and a stuck node gets 60.
@@ -152,7 +152,7 @@ def test_wait_goes_on_for_as_long_as_the_node_loads_more(admin: Path):
     assert "Still waiting: one is loading its data: 99%, about 0 s left\n" in done.stdout
 
 
-def test_wait_ends_when_the_node_has_exited(admin: Path):
+def test_nodes_sh_stops_waiting_for_a_node_that_has_exited(admin: Path):
     (admin / "exited").touch()
 
     done = run(admin, "configure one", failing="--wait --timeout")
@@ -162,7 +162,7 @@ def test_wait_ends_when_the_node_has_exited(admin: Path):
 
 
 @pytest.mark.parametrize("command", ["install", "upgrade HEAD"])
-def test_code_is_compiled_before_it_is_put_in_place(admin: Path, command: str):
+def test_nodes_sh_compiles_new_code_before_installing_it(admin: Path, command: str):
     assert run(admin, f"{command} one").returncode == 0
 
     calls = (admin / "calls").read_text()

@@ -27,7 +27,7 @@ def secondaries_of(release):
     return sorted({*release.nodes()} - {release.status()["primary"]})
 
 
-def test_container_beyond_its_memory_is_killed_and_returns(store, shop, release):
+def test_oom_killed_container_restarts_and_rejoins_the_cluster(store, shop, release):
     release.install({"memory": "512Mi"})
     application, victim = Application(shop, release), secondaries_of(release)[0]
     ask = "from kvstore.state.memory_budget import *; print(process_memory_limit_bytes())"
@@ -52,7 +52,7 @@ def test_container_beyond_its_memory_is_killed_and_returns(store, shop, release)
     application.finish()
 
 
-def test_pod_of_a_full_cache_returns_within_its_memory(store, release):
+def test_pod_at_maxmemory_installs_a_snapshot_without_being_oom_killed(store, release):
     """It has missed more than the log holds, so it gets a snapshot while it has its old data."""
     release.install({"memory": "512Mi", "maxMemoryPolicy": "allkeys-lru"})
     away, address = (
@@ -83,7 +83,7 @@ def test_pod_of_a_full_cache_returns_within_its_memory(store, release):
         assert int(cli(store, away, "DBSIZE")) == client.dbsize()
 
 
-def test_machine_dies_and_its_node_is_replaced(store, release, application):
+def test_node_on_a_dead_kubernetes_machine_is_replaced_on_another(store, release, application):
     lost = store.pod(release.status()["primary"])
     machine = lost.spec["nodeName"]
 
@@ -108,7 +108,7 @@ def test_machine_dies_and_its_node_is_replaced(store, release, application):
 
 
 @pytest.mark.parametrize("dns", [Dns.FAILS, Dns.IS_SILENT], ids=["fails", "is_silent"])
-def test_nodes_serve_and_fail_over_while_dns(store, shop, release, dns):
+def test_nodes_serve_and_fail_over_during_a_dns_outage(store, shop, release, dns):
     """Open connections serve on. A new one needs the node's address in place of its name."""
     release.install()
     application, primary = Application(shop, release), release.status()["primary"]
@@ -139,7 +139,9 @@ def test_nodes_serve_and_fail_over_while_dns(store, shop, release, dns):
     assert exits_of(release) == {name: [137] * (name == primary) for name in release.nodes()}
 
 
-def test_hooks_stop_no_needed_node_while_dns_fails(store, release, application):
+def test_kubernetes_hooks_stop_no_node_needed_for_quorum_during_a_dns_outage(
+    store, release, application
+):
     take_down(store, "kv-0")
     before = release.nodes()
     store.kubelet.network.dns = Dns.FAILS
@@ -172,7 +174,7 @@ def test_hooks_stop_no_needed_node_while_dns_fails(store, release, application):
         pytest.param("--set tls.existingSecret=absent", "--set tls.existingSecret=", id="secret"),
     ],
 )
-def test_failed_first_install_is_repaired_by_an_upgrade(store, shop, release, mistake, cure):
+def test_helm_upgrade_repairs_a_failed_first_install(store, shop, release, mistake, cure):
     release.helm(f"install kv deploy/helm --wait --timeout=10s {mistake}", fails=True)
     password = release.password
 
@@ -184,7 +186,7 @@ def test_failed_first_install_is_repaired_by_an_upgrade(store, shop, release, mi
     Application(shop, release).finish()
 
 
-def test_failed_first_install_is_uninstalled_and_installed_again(store, shop, release):
+def test_helm_reinstall_works_after_a_failed_first_install(store, shop, release):
     """Two nodes have started, and have waited for the third."""
     store.kubelet.held.add("kv-2")
     release.helm("install kv deploy/helm --wait --timeout=20s", fails=True)

@@ -38,7 +38,7 @@ def await_ready(docker):
         "sh -c 'echo requirepass secret | redis-server -'",
     ],
 )
-def test_command_starts_a_node_with_its_password(docker, command):
+def test_redis_and_valkey_container_commands_start_a_password_protected_node(docker, command):
     docker.start(*shlex.split(command))
     await_ready(docker)
 
@@ -48,7 +48,7 @@ def test_command_starts_a_node_with_its_password(docker, command):
     assert "Ready to accept connections" in docker.log
 
 
-def test_script_goes_on_once_the_daemon_serves(docker):
+def test_redis_server_daemonize_returns_once_the_node_serves(docker):
     docker.start("sh", "-c", f"redis-server --daemonize yes --requirepass secret && {CLI} INCR a")
 
     assert docker.await_exit() == 0
@@ -69,7 +69,7 @@ def test_volume_keeps_the_data_for_the_next_container(docker, path, user):
         docker.kill()
 
 
-def test_volume_of_root_is_refused_with_the_cure(docker):
+def test_container_rejects_a_root_owned_volume_and_suggests_chown(docker):
     docker.start(env={"REDIS_PASSWORD": "secret"}, mounts={"/data": docker.volume(0)})
 
     assert docker.await_exit() != 0
@@ -77,7 +77,7 @@ def test_volume_of_root_is_refused_with_the_cure(docker):
 
 
 @pytest.mark.parametrize("appendonly", ["no", "yes"])
-def test_volume_of_a_killed_redis_is_loaded(docker, appendonly):
+def test_container_loads_the_data_volume_of_a_killed_redis(docker, appendonly):
     """Debian's redis-check-rdb, which the image has, is Redis itself under another name."""
     volume = docker.volume()
     flags = "--requirepass", "secret", "--appendonly", appendonly

@@ -74,7 +74,7 @@ def assert_sentinel_and_cluster_clients_write(application, release):
     images.run(*enter, "sh", "-ec", script, "sh", sys.executable, "-c", program)
 
 
-def test_install_then_upgrade_and_roll_back(store, shop, release):
+def test_helm_upgrade_and_rollback_work_while_an_application_writes(store, shop, release):
     notes = release.install()
     commands = [line.strip() for line in notes.splitlines() if line.startswith("  kubectl")]
     rollout, status, password = commands
@@ -157,7 +157,7 @@ def test_backups_reach_s3_and_a_new_install_restores_them(store, shop, release, 
     assert release.status()["cluster_id"] == restored
 
 
-def test_release_of_0_9_0_is_upgraded_in_place(store, shop, release, tmp_path):
+def test_helm_release_of_0_9_0_upgrades_in_place(store, shop, release, tmp_path):
     chart = images.run("git", "-C", ROOT, "archive", f"{RELEASES['0.9.0']}:deploy/helm")
     images.run("tar", "-xC", tmp_path, stdin=chart)
     values = {"image": "kv-store:0.9.0", "users": {"rules": ["user app on >one ~app:* +@all"]}}
@@ -183,7 +183,7 @@ def test_release_of_0_9_0_is_upgraded_in_place(store, shop, release, tmp_path):
     application.finish()
 
 
-def test_subchart_with_an_assigned_user_and_a_sidecar(store, release, tmp_path):
+def test_chart_works_as_a_subchart_with_an_assigned_uid_and_a_sidecar(store, release, tmp_path):
     """The parent has a service with the release's name. The user is one as OpenShift assigns it."""
     user = 1000650000
     sidecar = {
@@ -227,7 +227,7 @@ def test_subchart_with_an_assigned_user_and_a_sidecar(store, release, tmp_path):
     assert store.get("services/shop")["spec"]["selector"] == spec["selector"]
 
 
-def test_update_waits_while_a_node_is_down(store, release, application):
+def test_rolling_update_waits_while_a_node_is_down(store, release, application):
     take_down(store, "kv-0")
     before = release.nodes()
 
@@ -269,7 +269,7 @@ def test_mistyped_image_stops_at_most_one_node(store, release, application):
     release.assert_voters(3)
 
 
-def test_scale_to_5_to_3_to_5_and_roll_back(store, release, application):
+def test_helm_scales_between_3_and_5_voters_and_rolls_back(store, release, application):
     for size in (5, 3, 5):
         release.upgrade(f"--set size={size}")
         release.await_rollout()
@@ -286,7 +286,9 @@ def test_scale_to_5_to_3_to_5_and_roll_back(store, release, application):
     release.assert_voters(3)
 
 
-def test_kubectl_scale_makes_no_voter_and_allows_no_harmful_drain(store, release, application):
+def test_kubectl_scale_adds_no_voter_and_allows_no_drain_that_breaks_quorum(
+    store, release, application
+):
     store.kubectl("scale statefulset kv --replicas=5")
     for pod in ("kv-3", "kv-4"):
         wait_until(lambda pod=pod: "does not join" in store.log(pod, "before-start"), "it refuses")
@@ -312,7 +314,9 @@ def test_kubectl_scale_makes_no_voter_and_allows_no_harmful_drain(store, release
     release.assert_voters(3)
 
 
-def test_drain_takes_one_node_at_a_time_and_a_lost_volume_is_refilled(store, release, application):
+def test_kubectl_drain_evicts_one_node_at_a_time_and_a_lost_volume_is_resynced(
+    store, release, application
+):
     first, second = (store.pod(name).spec["nodeName"] for name in ("kv-0", "kv-1"))
     store.kubelet.held.add("kv-0")
     try:
@@ -361,7 +365,7 @@ def test_password_rotates_without_a_restart(store, release, application):
     release.assert_voters(3)
 
 
-def test_tls_and_a_renewed_certificate(store, shop, release):
+def test_pods_serve_a_renewed_tls_certificate_without_a_restart(store, shop, release):
     authority = trustme.CA()
     certificate = issue_certificate(authority, store)
     release.install({"tls": {"existingSecret": "certificate"}})
@@ -384,7 +388,9 @@ def test_tls_and_a_renewed_certificate(store, shop, release):
     application.finish()
 
 
-def test_tls_is_introduced_while_a_client_has_none(store, release, application):
+def test_helm_upgrade_enables_tls_while_a_plaintext_client_keeps_writing(
+    store, release, application
+):
     certificate = issue_certificate(trustme.CA(), store)
     values = {"tls": {"existingSecret": "certificate"}, "extraArgs": ["--access-optional"]}
 
@@ -395,7 +401,7 @@ def test_tls_is_introduced_while_a_client_has_none(store, release, application):
     assert served_certificates(release) == {certificate}
 
 
-def test_uninstall_and_install_keep_the_data_and_the_password(store, shop, release):
+def test_helm_reinstall_keeps_the_data_and_the_password(store, shop, release):
     release.install()
     password, rounds = release.password, Application(shop, release).finish()
 
@@ -408,7 +414,7 @@ def test_uninstall_and_install_keep_the_data_and_the_password(store, shop, relea
     assert cli(store, "kv-0", "GET", "counter") == str(rounds)
 
 
-def test_scheduled_backup_is_restored_as_one_cluster(store, shop, release):
+def test_helm_install_restores_a_scheduled_backup_into_a_new_cluster(store, shop, release):
     """The backup command leaves an orphan each time, which PID 1 has to reap."""
     spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
@@ -443,7 +449,7 @@ def test_scheduled_backup_is_restored_as_one_cluster(store, shop, release):
         assert cli(store, pod, "LLEN", "numbers") == str(rounds)
 
 
-def test_manifest_is_applied_over_that_of_0_8_0(store, shop, release):
+def test_kubernetes_manifest_upgrades_a_0_8_0_deployment(store, shop, release):
     old = images.run(
         "git", "-C", ROOT, "show", f"{RELEASES['0.8.0']}:deploy/kubernetes.yaml"
     ).decode()
@@ -461,7 +467,7 @@ def test_manifest_is_applied_over_that_of_0_8_0(store, shop, release):
     application.finish()
 
 
-def test_clients_of_each_kind_in_another_namespace(store, shop, release):
+def test_plain_sentinel_and_cluster_clients_work_from_another_namespace(store, shop, release):
     """Also: users, the NetworkPolicy (which nothing enforces here), and the sidecar's example."""
     rule = "user app on >{} ~app:* +@all"
     release.install({"users": {"rules": [rule.format("one")]}, "networkPolicy": {"enabled": True}})
@@ -482,7 +488,9 @@ def test_clients_of_each_kind_in_another_namespace(store, shop, release):
     application.finish()
 
 
-def test_backup_after_many_deletions_needs_no_writable_root(store, release, application):
+def test_backup_after_many_deletions_works_on_a_read_only_root_file_system(
+    store, release, application
+):
     batches = [[f"visitor:{uuid.uuid4()}" for _ in range(1000)] for _ in range(80)]
     with redis.Redis(store.pod("kv-0").sandbox.address, password=release.password) as client:
         for keys in batches:
@@ -496,7 +504,7 @@ def test_backup_after_many_deletions_needs_no_writable_root(store, release, appl
 
 
 @pytest.mark.parametrize("cluster", [IPV6], indirect=True, ids=["only"])
-def test_ipv6(store, release, application):
+def test_helm_chart_works_in_an_ipv6_only_cluster(store, release, application):
     assert_sentinel_and_cluster_clients_write(application, release)
 
     release.upgrade("--set image=kv-store:next")

@@ -42,7 +42,7 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
     "raft/requests/tracker.py",
     "        needs_round = not self._lease.is_valid() and (\n",
     "        needs_round = False and (\n",
-    "tests/raft/test_node.py::test_read_when_the_leader_is_cut_off_and_has_no_lease_then_it_is_refused",
+    "tests/raft/test_node.py::test_partitioned_leader_without_a_lease_refuses_reads",
 )
 
 MUTANTS: Final = (
@@ -54,7 +54,7 @@ MUTANTS: Final = (
         "kvstore/connections/connection.py",
         "            self._mark_active()  # a partial request changes no state, but may stall\n",
         "",
-        "tests/kvstore/connections/test_client_timeouts.py::test_resting_client_that_stalls_in_a_request_is_closed",
+        "tests/kvstore/connections/test_client_timeouts.py::test_previously_idle_client_that_stalls_mid_request_is_disconnected",
     ),
     Mutant(
         "request-does-not-mark-its-client",
@@ -62,7 +62,7 @@ MUTANTS: Final = (
         "kvstore/connections/connection.py",
         "following\n            self._mark_active()\n",
         "following\n",
-        "tests/kvstore/connections/test_client_timeouts.py::test_timeout_applies_again_after_a_blocking_pop",
+        "tests/kvstore/connections/test_client_timeouts.py::test_idle_timeout_applies_again_after_a_blocking_pop",
     ),
     Mutant(
         "idle-client-is-not-queued",
@@ -70,7 +70,7 @@ MUTANTS: Final = (
         "kvstore/connections/client_timeouts.py",
         "        self._idle.add(client.id, at_s)\n",
         "",
-        "tests/kvstore/connections/test_client_timeouts.py::test_timeout_that_is_set_later_closes_a_resting_client",
+        "tests/kvstore/connections/test_client_timeouts.py::test_enabling_the_idle_timeout_closes_an_already_idle_client",
     ),
     Mutant(
         "closed-client-stays-queued",
@@ -78,7 +78,7 @@ MUTANTS: Final = (
         "kvstore/connections/client_timeouts.py",
         "            self._idle.discard(client_id)\n",
         "",
-        "tests/kvstore/connections/test_client_timeouts.py::test_node_forgets_a_client_that_has_left",
+        "tests/kvstore/connections/test_client_timeouts.py::test_node_keeps_no_record_of_a_disconnected_idle_client",
     ),
     # ---- A full node ----
     Mutant(
@@ -87,7 +87,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if not only_first_may_not_fit(self.keys, writes):\n",
         "        if False:\n",
-        "tests/kvstore/state/test_dry_run.py::test_transaction_that_does_not_fit_changes_nothing",
+        "tests/kvstore/state/test_dry_run.py::test_transaction_over_the_memory_limit_changes_nothing",
     ),
     Mutant(
         "refused-script-keeps-its-writes",
@@ -95,7 +95,7 @@ MUTANTS: Final = (
         "kvstore/scripts/runner.py",
         "                if self._limit_error:\n",
         "                if False:\n",
-        "tests/kvstore/memory/test_consumer_reserve.py::test_script_that_adds_before_it_pops_is_refused_whole",
+        "tests/kvstore/memory/test_consumer_reserve.py::test_out_of_space_node_refuses_a_script_that_writes_before_it_pops",
     ),
     Mutant(
         "deleting-script-is-overtaken",
@@ -103,7 +103,7 @@ MUTANTS: Final = (
         "kvstore/scripts/scheduler.py",
         "        if batch_s < batch.spared_s:\n",
         "        if False:\n",
-        "tests/kvstore/scripts/test_scheduler.py::test_script_that_clears_a_cache_runs_once_beside_writers_and_scripts",
+        "tests/kvstore/scripts/test_scheduler.py::test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes",
     ),
     Mutant(
         "expired-key-counts-as-deleted",
@@ -111,7 +111,7 @@ MUTANTS: Final = (
         "kvstore/scripts/worker_cache_sync.py",
         '(b"DUE", *keyspace.expiry_candidates())',
         '(b"DUE",)',
-        "tests/kvstore/scripts/test_worker_store_cache.py::test_commands_without_values_answer_as_the_store_does",
+        "tests/kvstore/scripts/test_worker_store_cache.py::test_generic_key_commands_in_scripts_reply_as_the_store_does",
     ),
     # ---- Forwarded scripts ----
     Mutant(
@@ -120,7 +120,7 @@ MUTANTS: Final = (
         "kvstore/scripts/forward_receiver.py",
         "s >= sender.floor and s not in sender.started",
         "s >= sender.floor",
-        "tests/kvstore/scripts/test_forwarded.py::test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it",
+        "tests/kvstore/scripts/test_forwarded.py::test_duplicate_forwarding_message_never_runs_a_script_twice",
     ),
     Mutant(
         "settled-script-runs-again",
@@ -128,7 +128,7 @@ MUTANTS: Final = (
         "kvstore/scripts/forward_receiver.py",
         "s >= sender.floor and s not in sender.started",
         "s not in sender.started",
-        "tests/kvstore/scripts/test_forwarded.py::test_repeated_message_starts_nothing_before_or_after_the_floor_has_passed_it",
+        "tests/kvstore/scripts/test_forwarded.py::test_duplicate_forwarding_message_never_runs_a_script_twice",
     ),
     Mutant(
         "script-settled-by-a-heartbeat",
@@ -136,7 +136,7 @@ MUTANTS: Final = (
         "kvstore/scripts/forwarded.py",
         "each.term < changes.term",
         "each.term < self._node.term",
-        "tests/kvstore/scripts/test_forwarded.py::test_request_is_settled_by_an_entry_of_a_later_term_and_by_nothing_less",
+        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_is_retryable_only_after_an_entry_of_a_later_term_applies",
     ),
     Mutant(
         "script-outlasts-its-term",
@@ -144,7 +144,7 @@ MUTANTS: Final = (
         "kvstore/scripts/scheduler.py",
         "only_in_term=max((request.term for request in batch.requests), default=0)",
         "only_in_term=0",
-        "tests/kvstore/scripts/test_forwarded.py::test_entry_of_a_forwarded_script_is_only_for_its_term",
+        "tests/kvstore/scripts/test_forwarded.py::test_entry_of_a_forwarded_script_is_proposed_only_for_the_current_term",
     ),
     # ---- The proxy ----
     Mutant(
@@ -153,7 +153,7 @@ MUTANTS: Final = (
         "kvstore/failover/session.py",
         "        if not (self.in_flight and self._has_header):\n",
         "        if True:\n",
-        "tests/kvstore/proxy/test_cuts.py::test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing",
+        "tests/kvstore/proxy/test_cuts.py::test_proxy_hides_a_node_link_cut_at_any_byte_from_the_client",
     ),
     Mutant(
         "requeued-element-passed-on",
@@ -161,7 +161,7 @@ MUTANTS: Final = (
         "kvstore/failover/session.py",
         "        if is_ours:\n",
         "        if True:\n",
-        "tests/kvstore/proxy/test_cuts.py::test_node_link_when_cut_at_any_byte_then_the_client_notices_nothing",
+        "tests/kvstore/proxy/test_cuts.py::test_proxy_hides_a_node_link_cut_at_any_byte_from_the_client",
     ),
     Mutant(
         "undelivered-element-dropped",
@@ -169,7 +169,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pops.py",
         "        return [each.pop for each in pops]\n",
         "        return []\n",
-        "tests/kvstore/proxy/test_cuts.py::test_client_link_when_cut_at_any_byte_then_only_whole_requests_take_effect",
+        "tests/kvstore/proxy/test_cuts.py::test_only_complete_requests_take_effect_after_a_client_link_cut_at_any_byte",
     ),
     # ---- The proxy's pool ----
     Mutant(
@@ -178,7 +178,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        return not (session.in_flight or has_state or self.relay.long_frame_head)\n",
         "        return not (has_state or self.relay.long_frame_head)\n",
-        "tests/kvstore/proxy/test_pool.py::test_element_for_a_worker_that_has_left_reaches_no_other",
+        "tests/kvstore/proxy/test_pool.py::test_proxy_pool_never_gives_a_disconnected_clients_blpop_element_to_another",
     ),
     Mutant(
         "pool-mixes-logins",
@@ -186,7 +186,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pool_rules.py",
         "        return cls(host, (*state.logins,), (*state.settings,), state.database)\n",
         "        return cls(host, (), (*state.settings[len(state.logins) :],), state.database)\n",
-        "tests/kvstore/proxy/test_pool.py::test_clients_keep_their_own_user_database_and_protocol",
+        "tests/kvstore/proxy/test_pool.py::test_pooled_clients_keep_their_own_user_database_and_protocol",
     ),
     Mutant(
         "pool-mixes-databases",
@@ -194,7 +194,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pool_rules.py",
         "(*state.settings,), state.database)\n",
         "(*state.settings,), 0)\n",
-        "tests/kvstore/proxy/test_pool.py::test_clients_keep_their_own_user_database_and_protocol",
+        "tests/kvstore/proxy/test_pool.py::test_pooled_clients_keep_their_own_user_database_and_protocol",
     ),
     Mutant(
         "pool-trusts-a-failed-login",
@@ -202,7 +202,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        if self._holder_in is not self._find_own_group():\n            self._give_to_spare()\n",
         "        if False:\n            self._give_to_spare()\n",
-        "tests/kvstore/proxy/test_pool.py::test_failed_login_leaves_a_client_with_its_former_user",
+        "tests/kvstore/proxy/test_pool.py::test_failed_auth_leaves_a_pooled_client_with_its_former_user",
     ),
     Mutant(
         "pool-admits-without-a-password",
@@ -210,7 +210,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "            if greeting is None or not greeting.admits_newcomers:\n",
         "            if greeting is None:\n",
-        "tests/kvstore/proxy/test_pool.py::test_new_password_shuts_out_new_clients_but_no_earlier_one",
+        "tests/kvstore/proxy/test_pool.py::test_new_default_password_rejects_new_pooled_clients_but_keeps_existing_ones",
     ),
     Mutant(
         "pool-loses-a-watch",
@@ -218,7 +218,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        has_state = state.transaction or state.watches or has_element\n",
         "        has_state = state.transaction or has_element\n",
-        "tests/kvstore/proxy/test_pool.py::test_watch_holds_while_other_clients_work",
+        "tests/kvstore/proxy/test_pool.py::test_watch_works_while_other_clients_share_the_proxy_pool",
     ),
     Mutant(
         "pool-leaves-scripts-behind",
@@ -226,7 +226,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        if needs_scripts:\n",
         "        if False:\n",
-        "tests/kvstore/proxy/test_pool.py::test_script_follows_its_client_to_a_connection_at_another_node",
+        "tests/kvstore/proxy/test_pool.py::test_evalsha_of_a_pooled_client_works_after_a_failover",
     ),
     Mutant(
         "pool-waits-for-the-wrong-writes",
@@ -234,7 +234,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "False, not session.writer_token\n",
         "False, True\n",
-        "tests/kvstore/proxy/test_pool.py::test_wait_covers_a_write_on_an_earlier_connection",
+        "tests/kvstore/proxy/test_pool.py::test_wait_covers_a_write_sent_on_another_pooled_connection",
     ),
     Mutant(
         "pool-hides-clients-from-a-kill",
@@ -242,7 +242,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pool_connections.py",
         "            member.end_as_killed()\n",
         "            pass\n",
-        "tests/kvstore/proxy/test_pool.py::test_kill_of_a_user_reaches_clients_that_hold_no_connection",
+        "tests/kvstore/proxy/test_pool.py::test_client_kill_user_closes_pooled_clients_without_a_node_connection",
     ),
     # ---- Restores to a moment ----
     Mutant(
@@ -251,7 +251,7 @@ MUTANTS: Final = (
         "kvstore/backups/point_in_time.py",
         "                if entry_ms > self._unix_ms or ",
         "                if entry_ms >= self._unix_ms or ",
-        "tests/kvstore/backups/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time",
+        "tests/kvstore/backups/test_point_in_time.py::test_point_in_time_restore_has_exactly_the_writes_up_to_the_target_time",
     ),
     Mutant(
         "restore-ends-at-a-gap",
@@ -259,7 +259,7 @@ MUTANTS: Final = (
         "kvstore/backups/point_in_time.py",
         "        if store.applied_index < self._history.logs[0].last[1]:\n",
         "        if not store.applied_index:\n",
-        "tests/kvstore/backups/test_point_in_time.py::test_replay_when_entries_are_missing_before_the_target_time_then_refuses",
+        "tests/kvstore/backups/test_point_in_time.py::test_point_in_time_restore_refuses_a_log_gap_before_the_target",
     ),
     Mutant(
         "restore-trusts-one-node",
@@ -267,7 +267,7 @@ MUTANTS: Final = (
         "kvstore/backups/point_in_time.py",
         "        if index > self._history.committed_index and not self._has_quorum(header):\n",
         "        if index < 0:\n",
-        "tests/kvstore/backups/test_point_in_time.py::test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts",
+        "tests/kvstore/backups/test_point_in_time.py::test_point_in_time_restore_from_a_minority_uses_only_entries_known_as_committed",
     ),
     Mutant(
         "gap-filled-with-replaced-entries",
@@ -276,7 +276,7 @@ MUTANTS: Final = (
         "committed_prefix(its[other], saved_index[other])",
         "its[other]",
         "tests/kvstore/backups/test_point_in_time.py::"
-        "test_state_when_a_gap_can_only_be_filled_with_what_others_replaced_then_refuses",
+        "test_point_in_time_restore_does_not_fill_a_log_gap_with_uncommitted_entries",
     ),
     Mutant(
         "replaced-entries-come-back",
@@ -285,7 +285,7 @@ MUTANTS: Final = (
         "*self._index.segment_span(number))",
         "segment.first_index, self.last_index)",
         "tests/raft/storage/test_log_archive.py::"
-        "test_entries_when_what_had_replaced_some_is_gone_then_these_do_not_come_back",
+        "test_log_archive_does_not_revive_overwritten_entries_after_a_log_reset",
     ),
     # ---- Batch sessions ----
     Mutant(
@@ -294,7 +294,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "(session.batch, session.attempt, session.done_count):",
         "(session.batch, session.attempt, session.done_count - 1):",
-        "tests/kvstore/state/test_batch_sessions.py::test_command_at_or_below_the_sessions_position_does_nothing",
+        "tests/kvstore/state/test_batch_sessions.py::test_session_rejects_a_command_at_or_before_its_last_applied_position",
     ),
     Mutant(
         "fence-ends-nothing",
@@ -302,7 +302,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_fence_ends_earlier_attempts_and_keeps_their_replies",
+        "tests/kvstore/state/test_batch_sessions.py::test_fencing_a_batch_rejects_earlier_attempts_but_keeps_their_cached_replies",
         seed=9,
     ),
     Mutant(
@@ -311,7 +311,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "        if session.batch > self.floor:\n",
         "        if session.batch < self.floor:\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_batch_of_an_expired_session_is_refused_but_a_later_one_opens_it_again",
+        "tests/kvstore/state/test_batch_sessions.py::test_expired_session_rejects_its_old_batch_but_accepts_a_newer_batch",
     ),
     Mutant(
         "kept-replies-drop-a-session",
@@ -319,7 +319,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_nodes_that_keep_different_replies_have_one_state",
+        "tests/kvstore/state/test_batch_sessions.py::test_cached_session_replies_do_not_affect_the_state_hash",
         seed=9,
     ),
     Mutant(
@@ -328,7 +328,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "            self._dirty.touch(FLOOR_ROW)\n",
         "",
-        "tests/kvstore/state/test_batch_sessions.py::test_sessions_and_floor_survive_a_restart",
+        "tests/kvstore/state/test_batch_sessions.py::test_live_and_expired_batch_sessions_stay_so_after_a_restart",
         seed=9,
     ),
     Mutant(
@@ -337,7 +337,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if any(batches.refusal(tag, now_ms) for tag, _ in runs):\n",
         "        if all(batches.refusal(tag, now_ms) for tag, _ in runs):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_tagged_fast_path_sets_are_refused_batch_by_batch",
+        "tests/kvstore/state/test_batch_sessions.py::test_fencing_rejects_only_the_fenced_sessions_sets_in_a_shared_entry",
     ),
     Mutant(
         "fenced-script-applied",
@@ -345,7 +345,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if transaction.read_version and self._has_refused_tag(transaction.commands):\n",
         "        if transaction.read_version and self._has_refused_tag(()):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_entry_of_scripts_is_void_if_one_of_them_was_fenced",
+        "tests/kvstore/state/test_batch_sessions.py::test_script_entry_is_skipped_whole_if_one_of_its_sessions_was_fenced",
     ),
     Mutant(
         "read-before-a-write-not-kept",
@@ -353,7 +353,7 @@ MUTANTS: Final = (
         "kvstore/execution/admission.py",
         "        return spec.logged_spec\n",
         "        return spec.read_only_spec\n",
-        "tests/kvstore/execution/test_resume.py::test_executed_batch_is_replayed_with_its_original_replies",
+        "tests/kvstore/execution/test_resume.py::test_resuming_an_executed_batch_returns_its_original_replies",
     ),
     Mutant(
         "requeued-pop-acknowledged",
@@ -361,7 +361,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "            return int(batches.is_pop_settled(session, batch))\n",
         "            return 1\n",
-        "tests/kvstore/execution/test_resume.py::test_pop_without_ack_is_requeued_and_a_late_ack_says_so",
+        "tests/kvstore/execution/test_resume.py::test_late_ack_reports_that_the_popped_element_was_requeued",
     ),
     Mutant(
         "nack-requeues-twice",
@@ -369,7 +369,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "        self._batches.set_settled_pop(session, 0 if is_undone else batch)\n",
         "",
-        "tests/kvstore/state/test_batch_sessions.py::test_nack_and_unack_together_requeue_once",
+        "tests/kvstore/state/test_batch_sessions.py::test_pop_undone_by_both_client_and_server_is_requeued_once",
     ),
     # ---- A witness ----
     Mutant(
@@ -378,7 +378,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)\n",
         "        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)\n        up_to_date |= self.is_witness\n",
-        "tests/raft/core/test_witness.py::test_witness_votes_only_for_a_log_as_good_as_its_own",
+        "tests/raft/core/test_witness.py::test_witness_votes_only_for_a_candidate_with_an_up_to_date_log",
         seed=3,
     ),
     Mutant(
@@ -387,7 +387,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            elif self.may_campaign:\n",
         "            elif self.may_campaign and not self.is_witness:\n",
-        "tests/raft/core/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_leadership_as_soon_as_a_follower_catches_up",
         seed=19,
     ),
     Mutant(
@@ -404,7 +404,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "role, role is Role.LEADER and not self.is_witness\n",
         "role, role is Role.LEADER\n",
-        "tests/raft/core/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
+        "tests/raft/core/test_witness.py::test_witness_leader_refuses_writes_reads_and_membership_changes",
         seed=11,
     ),
     Mutant(
@@ -413,7 +413,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if not able or self.now_ticks",
         "        if not able or self.log.commit_index < last_index or self.now_ticks",
-        "tests/raft/core/test_witness.py::test_witness_hands_over_although_nothing_is_committed",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_leadership_even_if_nothing_is_committed",
     ),
     Mutant(
         "witness-asks-only-one",
@@ -421,7 +421,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        progress[chosen].asked_ticks = self.now_ticks\n",
         "",
-        "tests/raft/core/test_witness.py::test_witness_asks_the_others_in_turn_if_none_takes_over",
+        "tests/raft/core/test_witness.py::test_witness_tries_each_follower_in_turn_until_one_takes_the_leadership",
     ),
     Mutant(
         "witness-sends-a-state",
@@ -429,7 +429,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self._is_witness:\n",
         "        if False:\n",
-        "tests/raft/core/test_witness.py::test_witness_sends_no_state_and_says_which_node_to_start",
+        "tests/raft/core/test_witness.py::test_witness_that_cannot_send_a_snapshot_reports_which_node_to_start",
         seed=43,
     ),
     Mutant(
@@ -438,7 +438,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        voters = self.membership.full.voters\n",
         "        voters = self.membership.voters\n",
-        "tests/raft/core/test_witness.py::test_nobody_hands_over_to_a_witness",
+        "tests/raft/core/test_witness.py::test_leadership_is_never_transferred_to_a_witness",
         seed=11,
     ),
     Mutant(
@@ -447,7 +447,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "member.witness and newcomer.witness:",
         "False:",
-        "tests/raft/core/test_witness.py::test_cluster_has_one_witness_at_most_and_a_voter_with_data",
+        "tests/raft/core/test_witness.py::test_membership_allows_at_most_one_witness_and_needs_a_voter_with_data",
     ),
     Mutant(
         "data-leaves-with-the-leader",
@@ -457,7 +457,7 @@ MUTANTS: Final = (
         "            changed\n"
         "        ):",
         "False:",
-        "tests/raft/core/test_witness.py::test_last_voter_that_has_all_data_does_not_leave",
+        "tests/raft/core/test_witness.py::test_last_voter_with_all_the_data_cannot_be_removed",
     ),
     Mutant(
         "witness-by-the-membership",
@@ -465,7 +465,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "role, role is Role.LEADER and not self.is_witness\n",
         "role, role is Role.LEADER and self.membership.witness_id != self.member_id\n",
-        "tests/raft/core/test_witness.py::test_witness_hands_over_although_a_change_leaves_it_out",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_leadership_even_while_it_is_being_removed",
     ),
     Mutant(
         "witness-drops-what-others-need",
@@ -473,7 +473,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return not self.is_witness or self.serving_id is not None\n",
         "        return True\n",
-        "tests/raft/core/test_witness.py::test_witness_drops_its_log_only_while_a_full_server_leads",
+        "tests/raft/core/test_witness.py::test_witness_compacts_its_log_only_while_a_data_node_leads",
     ),
     Mutant(
         "witness-keeps-no-log",
@@ -481,7 +481,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "witness.WITNESS_ENTRIES_MAX if",
         "0 if",
-        "tests/raft/test_witness_replicas.py::test_witness_keeps_its_newest_log_when_it_saves_its_position",
+        "tests/raft/test_witness_replicas.py::test_witness_keeps_recent_log_entries_after_a_snapshot",
     ),
     Mutant(
         "witness-sets-the-time",
@@ -489,7 +489,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "self._core.is_serving_leader",
         'self._core.role == "LEADER"',
-        "tests/raft/core/test_witness.py::test_witness_never_sets_the_time",
+        "tests/raft/core/test_witness.py::test_witness_never_sets_the_cluster_time",
     ),
     Mutant(
         "failure-tolerated-without-data",
@@ -497,7 +497,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self.is_keeping_up(member_id) and not (",
         "        return not (",
-        "tests/raft/core/test_witness.py::test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state",
+        "tests/raft/core/test_witness.py::test_witness_cluster_tolerates_no_failure_while_the_follower_needs_a_snapshot",
     ),
     Mutant(
         "witness-named-as-leader",
@@ -505,7 +505,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return None if self.leader_id == witness_id else self.leader_id\n",
         "        return self.leader_id\n",
-        "tests/raft/core/test_witness.py::test_nobody_names_a_witness_as_the_leader",
+        "tests/raft/core/test_witness.py::test_clients_are_never_redirected_to_a_witness_leader",
         seed=3,
     ),
     # ---- Elections ----
@@ -515,7 +515,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         '        voted_for = (hard_state.voted_for or "").encode()\n',
         '        voted_for = b""\n',
-        "tests/raft/storage/test_wal.py::test_append_when_only_the_hard_state_changes_then_the_latest_is_kept",
+        "tests/raft/storage/test_wal.py::test_wal_recovers_the_latest_term_and_vote_without_any_entries",
     ),
     Mutant(
         "term-and-vote-apart",
@@ -525,7 +525,7 @@ MUTANTS: Final = (
         "        if hard_state is not None:\n"
         "            self._append_record(HardState(hard_state.term, None), [])\n"
         "        begin = size_bytes = 0\n",
-        "tests/raft/storage/test_wal.py::test_append_when_it_returns_then_one_write_and_one_sync_were_made",
+        "tests/raft/storage/test_wal.py::test_wal_append_costs_one_write_and_one_sync",
     ),
     Mutant(
         "vote-forgotten",
@@ -593,7 +593,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "        self.elapsed_ticks = 0\n        self._start_ticks = 0\n",
         "        self.elapsed_ticks = 0\n",
-        "tests/raft/core/test_thesis_rules.py::test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout",
+        "tests/raft/core/test_thesis_rules.py::test_starting_server_uses_the_normal_election_timeout_once_it_hears_a_leader",
     ),
     Mutant(
         "all-asked-only-once",
@@ -601,7 +601,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "        self._pause_ticks = self._random_startup_ticks()\n",
         "        self._start_ticks = 0\n",
-        "tests/raft/core/test_thesis_rules.py::test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts",
+        "tests/raft/core/test_thesis_rules.py::test_starting_server_retries_pre_votes_quickly_until_the_election_timeout",
     ),
     Mutant(
         "all-stand-at-once",
@@ -617,7 +617,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if not self.membership.has_quorum(self.leadership.active_members):\n",
         "        if not self.membership:\n",
-        "tests/raft/core/test_thesis_rules.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
+        "tests/raft/core/test_thesis_rules.py::test_leader_without_a_quorum_steps_down_within_the_minimum_election_timeout",
         seed=18,
     ),
     # ---- Replication ----
@@ -627,7 +627,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if index >= self.leadership.first_index:\n",
         "        if index > 0:\n",
-        "tests/raft/core/test_paper_rules.py::test_leader_commits_only_entries_of_its_own_term_by_counting",
+        "tests/raft/core/test_paper_rules.py::test_leader_does_not_commit_entries_of_older_terms_by_counting_replicas",
         seed=1,
     ),
     Mutant(
@@ -644,7 +644,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if not self.log.matches(entry.index, entry.term):\n",
         "            if entry.index > self.log.commit_index:\n",
-        "tests/raft/core/test_paper_rules.py::test_conflicting_entries_are_replaced_with_all_that_follow",
+        "tests/raft/core/test_paper_rules.py::test_follower_truncates_its_log_from_the_first_conflicting_entry",
         seed=1,
     ),
     Mutant(
@@ -653,7 +653,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
-        "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_message_verified",
+        "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_last_entry_the_append_matched",
         seed=2,
     ),
     Mutant(
@@ -688,7 +688,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "                self._record_lost_entries(reply.sender, progress)\n",
         "                pass\n",
-        "tests/raft/core/test_paper_rules.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
+        "tests/raft/core/test_paper_rules.py::test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries",
     ),
     Mutant(
         "loss-believed-too-early",
@@ -696,7 +696,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "            if reply.round > progress.matched_round:\n",
         "            if reply:\n",
-        "tests/raft/core/test_paper_rules.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
+        "tests/raft/core/test_paper_rules.py::test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries",
         seed=4,
     ),
     # ---- Reads ----
@@ -706,7 +706,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return max(self.log.commit_index, self.leadership.first_index)\n",
         "        return self.log.commit_index\n",
-        "tests/raft/core/test_thesis_rules.py::test_read_waits_for_an_entry_of_the_own_term_to_be_committed",
+        "tests/raft/core/test_thesis_rules.py::test_read_waits_until_the_leader_commits_an_entry_of_its_term",
         seed=1,
     ),
     Mutant(
@@ -715,7 +715,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
-        "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_round_that_started_after_it_arrived",
+        "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_heartbeat_round_that_started_after_it_arrived",
         seed=10,
     ),
     Mutant(
@@ -733,7 +733,7 @@ MUTANTS: Final = (
         "            self.leadership = Leadership(self.member_id, self.config, self.log, self._log_events)\n"
         "        self._set_role",
         "            self.leadership.progress.clear()\n        self._set_role",
-        "tests/raft/core/test_thesis_rules.py::test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next",
+        "tests/raft/core/test_thesis_rules.py::test_reelected_leader_does_not_reuse_read_confirmations_of_its_earlier_term",
     ),
     Mutant(
         "lease-not-awaited",
@@ -741,7 +741,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "        return self.is_enabled and self._clock() < self._wait_until_s\n",
         "        return False\n",
-        "tests/raft/test_node.py::test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_has_run_out",
+        "tests/raft/test_node.py::test_new_leader_refuses_requests_until_the_old_lease_expires",
         seed=16,
     ),
     Mutant(
@@ -750,7 +750,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "    FRACTION = 0.8\n",
         "    FRACTION = 3.0\n",
-        "tests/raft/requests/test_read_index.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
+        "tests/raft/requests/test_read_index.py::test_lease_counts_from_the_start_of_the_confirmed_heartbeat_round",
     ),
     Mutant(
         "lease-from-the-answer",
@@ -759,7 +759,7 @@ MUTANTS: Final = (
         "            _, began_s = self._started.popleft()\n"
         "            self._valid_until_s = began_s +",
         "            self._started.popleft()\n            self._valid_until_s = self._clock() +",
-        "tests/raft/requests/test_read_index.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
+        "tests/raft/requests/test_read_index.py::test_lease_counts_from_the_start_of_the_confirmed_heartbeat_round",
     ),
     Mutant(
         "lease-renewed-without-a-round",
@@ -767,7 +767,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "        if self._noted_round < leadership.round:\n",
         "        if not self._started or self._started[-1][0] < leadership.round:\n",
-        "tests/raft/requests/test_read_index.py::test_lease_is_not_renewed_by_a_round_that_was_answered_before",
+        "tests/raft/requests/test_read_index.py::test_lease_expires_without_a_new_heartbeat_round",
     ),
     Mutant(
         "lease-outlives-leadership",
@@ -819,7 +819,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if not changed.has_quorum(answering):\n",
         "        if not answering:\n",
-        "tests/raft/core/test_membership_changes.py::test_removal_that_would_leave_too_few_who_answer_is_refused",
+        "tests/raft/core/test_membership_changes.py::test_member_removal_that_would_leave_no_live_majority_is_refused",
     ),
     Mutant(
         "removed-leader-counts-itself",
@@ -860,7 +860,7 @@ MUTANTS: Final = (
         "raft/core/learners.py",
         "    if progress.match_index < progress.catch_up_index or not progress.match_index:\n",
         "    if not progress.match_index:\n",
-        "tests/raft/core/test_membership_changes.py::test_learner_that_holds_only_a_part_is_not_promoted",
+        "tests/raft/core/test_membership_changes.py::test_learner_with_an_incomplete_log_is_not_promoted",
     ),
     Mutant(
         "silent-learner-kept",
@@ -876,7 +876,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "        return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]\n",
         "        return [m for m in self.members if m not in former.members or not known]\n",
-        "tests/raft/test_node.py::test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_still_reached",
+        "tests/raft/test_node.py::test_learner_stays_reachable_when_its_promotion_entry_has_a_stale_address",
     ),
     Mutant(
         "transfer-too-early",
@@ -884,7 +884,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        elif progress.match_index == self.log.last_index:\n",
         "        elif target:\n",
-        "tests/raft/core/test_leadership_transfer.py::test_target_is_notified_only_when_it_has_everything_and_all_is_committed",
+        "tests/raft/core/test_leadership_transfer.py::test_timeout_now_waits_until_all_entries_are_committed_and_on_the_target",
     ),
     Mutant(
         "transfer-accepts-writes",
@@ -892,7 +892,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         '            raise NoLeaderError("the leadership is being handed over; try again")\n',
         "            pass\n",
-        "tests/raft/core/test_leadership_transfer.py::test_nothing_new_is_accepted_while_it_lasts",
+        "tests/raft/core/test_leadership_transfer.py::test_leader_rejects_writes_and_membership_changes_during_a_leadership_transfer",
     ),
     Mutant(
         "transfer-forgets-own-disk",
@@ -900,7 +900,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._continue_leader_transfer()\n",
         "",
-        "tests/raft/core/test_leadership_transfer.py::test_target_is_notified_when_the_leaders_own_disk_completes_the_majority",
+        "tests/raft/core/test_leadership_transfer.py::test_timeout_now_is_sent_when_the_leaders_own_disk_write_completes_the_commit",
     ),
     Mutant(
         "transfer-never-given-up",
@@ -908,7 +908,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self.now_ticks >= self.transfer_until_ticks:\n",
         "        if self.now_ticks < 0:\n",
-        "tests/raft/core/test_leadership_transfer.py::test_leader_goes_on_if_the_target_does_not_take_over",
+        "tests/raft/core/test_leadership_transfer.py::test_leader_accepts_writes_again_after_a_leadership_transfer_times_out",
     ),
     Mutant(
         "members-changed-during-a-transfer",
@@ -916,7 +916,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        elif self._may_change_membership:\n",
         "        elif self.committed_in_own_term and self.membership_is_settled:\n",
-        "tests/raft/core/test_membership_changes.py::test_learner_waits_for_its_vote_while_the_leadership_is_handed_over",
+        "tests/raft/core/test_membership_changes.py::test_learner_is_not_promoted_during_a_leadership_transfer",
     ),
     # ---- Early failover and automatic transfers ----
     Mutant(
@@ -925,7 +925,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):\n",
         "        if False or (ping.reaches_all and self._core.role is Role.LEADER):\n",
-        "tests/raft/core/test_early_failover.py::test_leader_when_silent_then_is_replaced_after_a_third_of_a_second",
+        "tests/raft/core/test_early_failover.py::test_early_failover_replaces_a_silent_leader_in_under_a_second",
     ),
     Mutant(
         "pings-never-end",
@@ -933,7 +933,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "            has_requests=self._active_ticks > 0,\n",
         "            has_requests=self.is_active,\n",
-        "tests/raft/core/test_early_failover.py::test_cluster_when_idle_then_sends_no_pings",
+        "tests/raft/core/test_early_failover.py::test_idle_cluster_sends_no_pings",
     ),
     Mutant(
         "leader-suspected-alone",
@@ -941,7 +941,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        return core.membership.has_quorum((core.member_id, *others))\n",
         "        return bool(others)\n",
-        "tests/raft/core/test_early_failover.py::test_minority_when_it_suspects_the_leader_then_deposes_nobody",
+        "tests/raft/core/test_early_failover.py::test_minority_that_suspects_the_leader_cannot_depose_it",
     ),
     Mutant(
         "suspected-leader-followed",
@@ -949,7 +949,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                if message.term != self._ignored_term:\n",
         "                if message.term:\n",
-        "tests/raft/core/test_early_failover.py::test_leader_when_it_only_sends_or_only_receives_then_is_replaced",
+        "tests/raft/core/test_early_failover.py::test_leader_behind_a_one_way_partition_is_replaced",
     ),
     Mutant(
         "own-pause-accuses",
@@ -965,7 +965,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if report is not None and report.is_in_long_work:\n",
         "        if report is not None and False:\n",
-        "tests/raft/core/test_early_failover.py::test_long_work_when_announced_then_causes_no_election",
+        "tests/raft/core/test_early_failover.py::test_announced_long_running_work_causes_no_election",
     ),
     Mutant(
         "committing-leader-suspected",
@@ -973,7 +973,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if leader is None or has_committed or not core.config.early_failover:\n",
         "        if leader is None or not core.config.early_failover:\n",
-        "tests/raft/core/test_early_failover.py::test_leader_when_it_commits_then_is_not_suspected",
+        "tests/raft/core/test_early_failover.py::test_leader_that_keeps_committing_is_not_deposed_for_missed_pings",
     ),
     Mutant(
         "distance-ignored",
@@ -981,7 +981,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms\n",
         "        wait_ms = 0\n",
-        "tests/raft/core/test_early_failover.py::test_leader_when_distant_then_gets_ten_round_trips",
+        "tests/raft/core/test_early_failover.py::test_failure_detector_waits_ten_round_trips_for_a_distant_leader",
     ),
     Mutant(
         "noise-ignored",
@@ -989,7 +989,7 @@ MUTANTS: Final = (
         "raft/core/peer_health.py",
         "            self._noise_ms = max(self._noise_ms * NOISE_DECAY, now_ms - sent_ms)\n",
         "            self._noise_ms = now_ms - sent_ms\n",
-        "tests/raft/core/test_early_failover.py::test_wait_follows_the_leaders_recent_delays_but_not_its_hangs",
+        "tests/raft/core/test_early_failover.py::test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hangs",
     ),
     Mutant(
         "hang-is-noise",
@@ -997,7 +997,7 @@ MUTANTS: Final = (
         "raft/core/peer_health.py",
         "            self._hang_ended_ms = now_ms\n",
         "            self._hang_ended_ms = 0\n",
-        "tests/raft/core/test_early_failover.py::test_wait_follows_the_leaders_recent_delays_but_not_its_hangs",
+        "tests/raft/core/test_early_failover.py::test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hangs",
     ),
     Mutant(
         "old-leader-suspected",
@@ -1005,7 +1005,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        return [each for each in self._core.membership.voters if each != me and each not in old]\n",
         "        return [each for each in self._core.membership.voters if each != me or each in old]\n",
-        "tests/raft/core/test_early_failover.py::test_leader_when_idle_or_old_or_switched_off_then_only_the_timer_replaces_it",
+        "tests/raft/core/test_early_failover.py::test_without_early_failover_pings_a_silent_leader_lasts_until_the_election_timeout",
     ),
     Mutant(
         "early-failover-always-on",
@@ -1013,7 +1013,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if leader is None or has_committed or not core.config.early_failover:\n",
         "        if leader is None or has_committed:\n",
-        "tests/raft/core/test_early_failover.py::test_leader_when_idle_or_old_or_switched_off_then_only_the_timer_replaces_it",
+        "tests/raft/core/test_early_failover.py::test_without_early_failover_pings_a_silent_leader_lasts_until_the_election_timeout",
     ),
     Mutant(
         "stalled-log-unnoticed",
@@ -1021,7 +1021,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        self.lagging_ticks = self.lagging_ticks + ticks if is_stuck or cannot_follow else 0\n",
         "        self.lagging_ticks = self.lagging_ticks + ticks if cannot_follow else 0\n",
-        "tests/raft/core/test_early_failover.py::test_follower_when_it_gets_no_more_entries_then_its_log_is_stalled_until_it_does",
+        "tests/raft/core/test_early_failover.py::test_follower_reports_a_stalled_log_while_it_receives_no_entries",
     ),
     Mutant(
         "timeout-now-behind-the-disk",
@@ -1029,7 +1029,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            messages = self.immediate_messages if self.is_writing else self._messages\n",
         "            messages = self._messages\n",
-        "tests/raft/core/test_automatic_transfers.py::test_resign_when_the_disk_hangs_then_timeout_now_does_not_wait_for_it",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_with_a_hung_disk_transfers_leadership_without_waiting_for_the_disk",
     ),
     Mutant(
         "sick-leader-stays",
@@ -1037,7 +1037,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.leadership.steps_down_after_transfer and self.leadership.transferee is None:\n",
         "        if False and self.leadership.transferee is None:\n",
-        "tests/raft/core/test_automatic_transfers.py::test_resign_when_nobody_takes_over_then_the_leader_steps_down_after_a_second",
+        "tests/raft/core/test_automatic_transfers.py::test_resigning_leader_steps_down_after_a_second_if_nobody_takes_over",
     ),
     Mutant(
         "distant-leader-slow",
@@ -1045,7 +1045,7 @@ MUTANTS: Final = (
         "raft/core/peer_health.py",
         "        limit_ms = LATE_MS + LATE_FACTOR * max(usual_ms, self.baseline_ms)\n",
         "        limit_ms = LATE_MS + LATE_FACTOR * usual_ms\n",
-        "tests/raft/core/test_automatic_transfers.py::test_leader_when_it_was_always_distant_then_stays",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_with_constantly_high_latency_keeps_leadership",
     ),
     Mutant(
         "busy-leader-replaced",
@@ -1053,7 +1053,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        is_slow = leadership.membership.has_quorum(complainers) and not was_busy\n",
         "        is_slow = leadership.membership.has_quorum(complainers)\n",
-        "tests/raft/core/test_automatic_transfers.py::test_leader_when_slow_because_busy_then_stays",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_that_is_slow_from_load_keeps_leadership",
     ),
     Mutant(
         "slow-by-one-complaint",
@@ -1061,7 +1061,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        is_slow = leadership.membership.has_quorum(complainers) and not was_busy\n",
         "        is_slow = bool(complainers) and not was_busy\n",
-        "tests/raft/core/test_automatic_transfers.py::test_leader_when_only_a_minority_finds_it_slow_then_stays",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_keeps_leadership_if_only_a_minority_finds_it_slow",
     ),
     Mutant(
         "cut-off-clients-unheard",
@@ -1069,7 +1069,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):\n",
         "        if ping.has_requests or (False and self._core.role is Role.LEADER):\n",
-        "tests/raft/core/test_automatic_transfers.py::test_leader_when_it_misses_a_voter_then_transfers_to_one_that_reaches_all",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_cut_off_from_one_voter_transfers_to_a_fully_connected_voter",
     ),
     Mutant(
         "transfer-for-a-dead-voter",
@@ -1077,7 +1077,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        connected = [report.sender for report in reports if report.reaches_all]\n",
         "        connected = [report.sender for report in reports]\n",
-        "tests/raft/core/test_automatic_transfers.py::test_leader_when_a_transfer_would_help_no_client_or_is_switched_off_then_stays",
+        "tests/raft/core/test_automatic_transfers.py::test_cut_link_causes_no_leadership_transfer_if_useless_or_disabled",
     ),
     Mutant(
         "pause-not-adopted",
@@ -1085,7 +1085,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        if ping.transfer_pause_s:\n",
         "        if False:\n",
-        "tests/raft/core/test_automatic_transfers.py::test_transfers_when_the_fault_follows_the_leader_then_the_pause_doubles",
+        "tests/raft/core/test_automatic_transfers.py::test_backoff_between_repeated_automatic_leadership_transfers_doubles",
     ),
     Mutant(
         "pause-not-doubled",
@@ -1093,7 +1093,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        self._pause_for(PAUSE_S_MIN if has_helped else min(2 * self._pause_s, PAUSE_S_MAX))\n",
         "        self._pause_for(PAUSE_S_MIN if has_helped else self._pause_s)\n",
-        "tests/raft/core/test_automatic_transfers.py::test_transfers_when_the_fault_follows_the_leader_then_the_pause_doubles",
+        "tests/raft/core/test_automatic_transfers.py::test_backoff_between_repeated_automatic_leadership_transfers_doubles",
     ),
     Mutant(
         "sick-voter-chosen",
@@ -1101,7 +1101,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        candidates = [each for each in able if not self._was_sick(each)]\n",
         "        candidates = [*able]\n",
-        "tests/raft/core/test_automatic_transfers.py::test_transfer_goes_to_no_voter_that_was_sick_lately",
+        "tests/raft/core/test_automatic_transfers.py::test_leadership_is_not_transferred_to_a_recently_unhealthy_voter",
     ),
     Mutant(
         "silent-voter-preferred",
@@ -1109,7 +1109,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            and not self.detector.is_overdue(member_id)\n",
         "",
-        "tests/raft/core/test_automatic_transfers.py::test_preferred_leader_when_it_was_silent_for_seconds_then_its_minute_begins_again",
+        "tests/raft/core/test_automatic_transfers.py::test_stall_restarts_the_preferred_leaders_one_minute_probation",
     ),
     Mutant(
         "pipeline-unbounded",
@@ -1117,7 +1117,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "            and self._inflight_bytes < PIPELINED_BYTES_MAX\n",
         "            and self._inflight_bytes >= 0\n",
-        "tests/raft/core/test_pipelining.py::test_pipeline_when_full_then_each_answer_makes_room",
+        "tests/raft/core/test_pipelining.py::test_full_append_pipeline_resumes_when_the_follower_acknowledges",
     ),
     Mutant(
         "early-ok-while-cut-off",
@@ -1125,7 +1125,7 @@ MUTANTS: Final = (
         "raft/driver/driver.py",
         "        if acks_early and not (self.config.early_failover and core.detector.is_cut_off):\n",
         "        if acks_early:\n",
-        "tests/raft/driver/test_sick_nodes.py::test_async_write_when_the_leader_is_cut_off_then_gets_no_early_ok",
+        "tests/raft/driver/test_sick_nodes.py::test_partitioned_leader_stops_acknowledging_async_writes",
     ),
     Mutant(
         "stalled-follower-forwards",
@@ -1133,7 +1133,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        return core.is_term_durable and not (is_behind or is_lagging)\n",
         "        return core.is_term_durable and not is_behind\n",
-        "tests/raft/driver/test_sick_nodes.py::test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them",
+        "tests/raft/driver/test_sick_nodes.py::test_follower_with_a_stalled_log_can_refuse_writes_before_forwarding_them",
     ),
     # ---- The log on disk ----
     Mutant(
@@ -1143,7 +1143,7 @@ MUTANTS: Final = (
         "        write_all(self._disk.pwrite, fd, data, offset)\n"
         "        self._disk.fdatasync(fd)\n",
         "        write_all(self._disk.pwrite, fd, data, offset)\n",
-        "tests/raft/storage/test_wal.py::test_append_when_it_returns_then_one_write_and_one_sync_were_made",
+        "tests/raft/storage/test_wal.py::test_wal_append_costs_one_write_and_one_sync",
     ),
     Mutant(
         "log-written-without-dsync",
@@ -1151,7 +1151,7 @@ MUTANTS: Final = (
         "raft/storage/disk.py",
         "os.pwritev(fd, [data], offset, os.RWF_DSYNC)",
         "os.pwritev(fd, [data], offset, 0)",
-        "tests/raft/storage/test_wal.py::test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that",
+        "tests/raft/storage/test_wal.py::test_wal_passes_rwf_dsync_on_every_write_where_supported",
     ),
     Mutant(
         "log-used-after-a-failed-sync",
@@ -1159,7 +1159,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "        if self._broken:\n",
         "        if False:\n",
-        "tests/raft/storage/test_wal.py::test_append_when_the_disk_fails_then_every_further_append_is_refused",
+        "tests/raft/storage/test_wal.py::test_wal_refuses_all_appends_after_a_disk_failure",
     ),
     Mutant(
         "log-write-tried-again",
@@ -1167,7 +1167,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "                if error.errno not in NOT_SUPPORTED:\n                    raise\n",
         "",
-        "tests/raft/storage/test_wal.py::test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_repeated",
+        "tests/raft/storage/test_wal.py::test_wal_does_not_retry_a_synced_write_that_hits_eio",
     ),
     Mutant(
         "log-name-not-synced",
@@ -1175,7 +1175,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "        self._sync_directory()\n        self._segments[sequence]",
         "        self._segments[sequence]",
-        "tests/raft/storage/test_wal.py::test_append_when_a_segment_is_begun_then_it_is_durable_before_its_first_record",
+        "tests/raft/storage/test_wal.py::test_new_wal_segment_is_durable_before_its_first_record",
     ),
     Mutant(
         "log-tear-not-synced",
@@ -1183,7 +1183,7 @@ MUTANTS: Final = (
         "raft/storage/wal_recovery.py",
         "        self._disk.fsync(fd)\n",
         "",
-        "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
+        "tests/raft/storage/test_wal_damage.py::test_wal_recovery_durably_truncates_a_torn_tail_before_new_appends",
     ),
     Mutant(
         "log-checksum-unchecked",
@@ -1191,7 +1191,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
-        "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
+        "tests/raft/storage/test_wal_damage.py::test_wal_recovery_durably_truncates_a_torn_tail_before_new_appends",
         seed=161,
     ),
     Mutant(
@@ -1200,7 +1200,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         "                raise _classify_bad_payload(path, offset + at, payload, data_end)\n",
         '                raise TornRecordError(offset + at, "torn")\n',
-        "tests/raft/storage/test_wal_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
+        "tests/raft/storage/test_wal_damage.py::test_wal_recovery_drops_a_last_record_with_an_unwritten_sector",
     ),
     Mutant(
         "log-tear-taken-for-damage",
@@ -1208,7 +1208,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         "            if _is_zero(payload[at : at + SECTOR_BYTES]):\n",
         "            if not payload:\n",
-        "tests/raft/storage/test_wal_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
+        "tests/raft/storage/test_wal_damage.py::test_wal_recovery_drops_a_last_record_with_an_unwritten_sector",
     ),
     # ---- The driver: what a node sends, applies and believes ----
     Mutant(
@@ -1218,7 +1218,7 @@ MUTANTS: Final = (
         "            with self._disk_lock:\n",
         "            self._on_durable.__self__.links.put(ready.messages)\n"
         "            with self._disk_lock:\n",
-        "tests/raft/driver/test_step_order.py::test_message_when_it_leaves_then_what_it_says_is_on_the_disk",
+        "tests/raft/driver/test_step_order.py::test_terms_votes_and_entries_are_on_disk_before_a_message_confirms_them",
     ),
     Mutant(
         "replaced-entry-applied",
@@ -1226,7 +1226,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "                last = min(self._core.log.commit_index, self._core.log.stable_index)\n",
         "                last = self._core.log.commit_index\n",
-        "tests/raft/driver/test_disk_faults.py::test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds",
+        "tests/raft/driver/test_disk_faults.py::test_follower_never_reads_unwritten_entries_from_disk_to_apply_them",
     ),
     Mutant(
         "unknown-told-as-not-done",
@@ -1234,7 +1234,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         'OutcomeUnknownError("this node lost the leadership")',
         'NoLeaderError("this node lost the leadership")',
-        "tests/raft/test_node.py::test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown",
+        "tests/raft/test_node.py::test_write_on_a_partitioned_leader_fails_with_unknown_outcome",
     ),
     Mutant(
         "stop-says-not-done",
@@ -1242,7 +1242,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        return with_error(failed, error) + ",
         "        return with_error(failed, unsent_error) + ",
-        "tests/raft/test_node.py::test_stop_when_a_write_waits_then_its_outcome_is_unknown",
+        "tests/raft/test_node.py::test_shutdown_fails_a_pending_write_with_unknown_outcome",
     ),
     Mutant(
         "differing-state-serves-on",
@@ -1250,7 +1250,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[0] == index and not state_hash:\n",
-        "tests/raft/test_node.py::test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so",
+        "tests/raft/test_node.py::test_follower_whose_state_hash_differs_from_the_majority_stops_serving",
         seed=2,
     ),
     Mutant(
@@ -1292,7 +1292,7 @@ MUTANTS: Final = (
         "raft/driver/inbox.py",
         "        if report.term != core.term:\n            return\n",
         "",
-        "tests/raft/test_node.py::test_messages_of_an_old_term_are_not_believed",
+        "tests/raft/test_node.py::test_snapshot_chunk_and_hash_report_of_an_old_term_are_ignored",
     ),
     Mutant(
         "frame-checksum-unchecked",
@@ -1300,7 +1300,7 @@ MUTANTS: Final = (
         "raft/transport/frames.py",
         "    if zlib.crc32(frame) != checksum:\n",
         "    if checksum < 0:\n",
-        "tests/raft/transport/test_frames.py::test_decoder_fed_a_frame_with_a_changed_byte_never_gives_a_message",
+        "tests/raft/transport/test_frames.py::test_frame_with_a_corrupt_byte_never_decodes_to_a_message",
     ),
     Mutant(
         "frame-of-another-cluster",
@@ -1308,7 +1308,7 @@ MUTANTS: Final = (
         "raft/transport/frames.py",
         "        if frame[_IDS] != self._raw_ids:\n",
         "        if not frame:\n",
-        "tests/raft/transport/test_frames.py::test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what",
+        "tests/raft/transport/test_frames.py::test_frame_decoder_error_names_the_invalid_field",
     ),
     # ---- States: saved, sent, installed ----
     Mutant(
@@ -1319,7 +1319,7 @@ MUTANTS: Final = (
         "                self._saved_index = index\n"
         "                self._compact_log()\n"
         "                save()\n",
-        "tests/kvstore/persistence/test_snapshot_order.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
+        "tests/kvstore/persistence/test_snapshot_order.py::test_log_is_not_compacted_while_the_state_cannot_be_saved",
     ),
     Mutant(
         "state-renamed-before-synced",
@@ -1327,7 +1327,7 @@ MUTANTS: Final = (
         "kvstore/persistence/snapshots.py",
         "            self._sync(file.fileno())\n",
         "",
-        "tests/kvstore/persistence/test_state_db.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
+        "tests/kvstore/persistence/test_state_db.py::test_new_state_file_is_fsynced_before_its_rename_and_the_directory_after",
     ),
     Mutant(
         "state-with-later-members",
@@ -1335,7 +1335,7 @@ MUTANTS: Final = (
         "raft/driver/driver.py",
         "        membership_index, membership = self.core.membership_at(index)\n",
         "        membership_index, membership = self.core.membership_at(2**62)\n",
-        "tests/raft/test_node.py::test_state_that_is_saved_has_the_membership_of_its_index",
+        "tests/raft/test_node.py::test_snapshot_omits_an_uncommitted_membership_change",
     ),
     Mutant(
         "state-goes-back",
@@ -1343,7 +1343,7 @@ MUTANTS: Final = (
         "raft/driver/driver.py",
         "            if self.applier.applied_index >= snapshot.index:\n                return False\n",
         "",
-        "tests/raft/driver/test_step_order.py::test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed",
+        "tests/raft/driver/test_step_order.py::test_snapshot_older_than_the_applied_state_is_not_installed",
     ),
     Mutant(
         "state-keeps-a-log-that-differs",
@@ -1351,7 +1351,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.log.matches(index, term):\n",
         "        if index <= self.log.last_index:\n",
-        "tests/raft/core/test_snapshots.py::test_log_that_differs_at_the_state_is_emptied",
+        "tests/raft/core/test_snapshots.py::test_log_that_conflicts_with_a_snapshot_is_emptied",
     ),
     Mutant(
         "restart-keeps-a-log-that-differs",
@@ -1359,7 +1359,7 @@ MUTANTS: Final = (
         "raft/driver/bootstrap.py",
         "    if index <= disk.last_index and disk.term_at(index) == position.term:\n",
         "    if index <= disk.last_index:\n",
-        "tests/raft/driver/test_step_order.py::test_log_when_it_differs_from_the_state_then_it_is_reset_behind_it",
+        "tests/raft/driver/test_step_order.py::test_startup_resets_a_log_that_conflicts_with_the_snapshot",
     ),
     Mutant(
         "state-keeps-old-memberships",
@@ -1367,7 +1367,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            self._memberships.truncate_from(index + 1)\n",
         "",
-        "tests/raft/core/test_snapshots.py::test_membership_in_a_log_that_differs_from_the_state_goes_with_it",
+        "tests/raft/core/test_snapshots.py::test_conflicting_snapshot_discards_an_uncommitted_membership_change",
     ),
     Mutant(
         "state-without-membership",
@@ -1399,7 +1399,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if chunk.offset == incoming.writer.received_bytes:\n",
         "        if chunk:\n",
-        "tests/kvstore/persistence/test_snapshot_order.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
+        "tests/kvstore/persistence/test_snapshot_order.py::test_follower_ignores_duplicate_and_out_of_order_snapshot_chunks",
     ),
     Mutant(
         "state-checksum-unchecked",
@@ -1407,7 +1407,7 @@ MUTANTS: Final = (
         "kvstore/persistence/snapshots.py",
         "    if sealed_bytes != size_bytes or (reads_data and digest != _digest(fd, size_bytes)):\n",
         "    if sealed_bytes != size_bytes:\n",
-        "tests/kvstore/persistence/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
+        "tests/kvstore/persistence/test_state_db_damage.py::test_backup_with_a_flipped_bit_or_a_truncated_end_fails_verification",
     ),
     Mutant(
         "chunks-mixed",
@@ -1415,7 +1415,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:\n",
         "        if incoming is None:\n",
-        "tests/kvstore/persistence/test_snapshot_order.py::test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused",
+        "tests/kvstore/persistence/test_snapshot_order.py::test_new_snapshot_transfer_supersedes_the_unfinished_one",
     ),
     Mutant(
         "chunk-of-an-old-leader",
@@ -1429,7 +1429,7 @@ MUTANTS: Final = (
         "        snapshotter = self._driver.snapshotter\n"
         "        match message:\n"
         "            case SnapshotChunk():\n",
-        "tests/raft/test_node.py::test_messages_of_an_old_term_are_not_believed",
+        "tests/raft/test_node.py::test_snapshot_chunk_and_hash_report_of_an_old_term_are_ignored",
     ),
     Mutant(
         "sending-outlives-leadership",
@@ -1438,7 +1438,7 @@ MUTANTS: Final = (
         "                self._finished += self._outgoing.values()\n"
         "                self._outgoing.clear()\n",
         "",
-        "tests/raft/driver/test_snapshotter.py::test_sending_when_the_leadership_ends_then_it_is_over",
+        "tests/raft/driver/test_snapshotter.py::test_snapshot_transfer_is_aborted_when_the_leader_steps_down",
     ),
     # ---- The store ----
     Mutant(
@@ -1447,7 +1447,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/dirty_rows.py",
         "        if self._flush is not None:\n            self._flush.preserve(key)\n",
         "",
-        "tests/kvstore/state/test_store_flush.py::test_flush_when_rows_change_meanwhile_hands_out_the_old_ones",
+        "tests/kvstore/state/test_store_flush.py::test_incremental_save_ignores_writes_made_after_it_began",
         seed=1,
     ),
     Mutant(
@@ -1456,7 +1456,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
         "",
-        "tests/kvstore/persistence/test_state_db.py::test_load_when_states_were_saved_then_the_last_one_is_back",
+        "tests/kvstore/persistence/test_state_db.py::test_load_returns_the_last_saved_state",
         seed=2,
     ),
     Mutant(
@@ -1465,7 +1465,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        for answer in self.answers.values():\n",
         "        for answer in ():\n",
-        "tests/kvstore/state/test_store_flush.py::test_flush_hands_out_sessions_by_the_same_rules",
+        "tests/kvstore/state/test_store_flush.py::test_incremental_save_treats_session_rows_like_key_rows",
         seed=2,
     ),
     Mutant(
@@ -1474,7 +1474,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        if serial in session.answers or not 0 <= ",
         "        if not 0 <= ",
-        "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
+        "tests/kvstore/state/test_sessions.py::test_retried_session_write_returns_the_cached_reply_and_changes_nothing",
         seed=1,
     ),
     Mutant(
@@ -1483,7 +1483,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "                if digest != first_digest:\n",
         "                if digest < 0:\n",
-        "tests/kvstore/state/test_levels.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
+        "tests/kvstore/state/test_levels.py::test_reusing_a_session_sequence_number_for_another_command_is_an_error",
         seed=4,
     ),
     Mutant(
@@ -1492,7 +1492,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "                session_id = parse_int(argv[2])\n",
         "                session_id = self._log_position\n",
-        "tests/kvstore/state/test_levels.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
+        "tests/kvstore/state/test_levels.py::test_reusing_a_session_sequence_number_for_another_command_is_an_error",
     ),
     Mutant(
         "session-revived",
@@ -1505,7 +1505,7 @@ MUTANTS: Final = (
         "                session_id, 0, 0, keeps_digests=self.keep_digests\n"
         "            )\n"
         "        if serial in",
-        "tests/kvstore/state/test_sessions.py::test_session_when_closed_or_never_opened_then_is_an_explicit_error",
+        "tests/kvstore/state/test_sessions.py::test_write_in_a_closed_or_unknown_session_is_rejected",
         seed=5,
     ),
     Mutant(
@@ -1514,7 +1514,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        if serial < self.first_unanswered:\n",
         "        if serial < 0:\n",
-        "tests/kvstore/state/test_sessions.py::test_answers_when_the_client_has_them_then_are_forgotten_and_never_done_again",
+        "tests/kvstore/state/test_sessions.py::test_session_frees_acknowledged_replies_and_rejects_late_duplicates",
     ),
     Mutant(
         "session-error-not-kept",
@@ -1522,7 +1522,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            reply = self._error_as_reply(argv, error)\n        self.sessions.cache_reply(",
         "            raise\n        self.sessions.cache_reply(",
-        "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
+        "tests/kvstore/state/test_sessions.py::test_retried_session_write_returns_the_cached_reply_and_changes_nothing",
     ),
     Mutant(
         "sessions-in-wrong-order",
@@ -1530,7 +1530,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         'key=attrgetter("last_used_position")',
         'key=attrgetter("id")',
-        "tests/kvstore/state/test_store_flush.py::test_load_gives_sessions_back_in_the_order_of_their_last_use",
+        "tests/kvstore/state/test_store_flush.py::test_loaded_store_keeps_the_lru_order_of_sessions",
     ),
     Mutant(
         "revision-is-the-index",
@@ -1538,7 +1538,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "index if is_level_1 else context.revision + 1\n",
         "index\n",
-        "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
+        "tests/kvstore/state/test_levels.py::test_cas_rejects_a_version_read_before_a_restore",
         seed=1,
     ),
     Mutant(
@@ -1547,7 +1547,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.context.revision = max(self.context.revision, int(argv[1]))\n",
         "",
-        "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
+        "tests/kvstore/state/test_levels.py::test_cas_rejects_a_version_read_before_a_restore",
         seed=3,
     ),
     Mutant(
@@ -1556,7 +1556,7 @@ MUTANTS: Final = (
         "kvstore/data/table/record_hashes.py",
         " + version + expires_at\n",
         " + version\n",
-        "tests/kvstore/state/test_store.py::test_state_hash_when_any_part_differs_is_another",
+        "tests/kvstore/state/test_store.py::test_state_hash_covers_key_value_version_and_expiry",
     ),
     Mutant(
         "hash-keeps-the-deleted",
@@ -1564,7 +1564,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        self.hash -= self._record_hash(key, value, version, expiry)\n        if event",
         "        if event",
-        "tests/kvstore/state/test_store.py::test_command_when_said_is_answered_as_redis_does",
+        "tests/kvstore/state/test_store.py::test_store_replies_to_commands_as_redis_does",
         seed=2,
     ),
     Mutant(
@@ -1573,7 +1573,7 @@ MUTANTS: Final = (
         "kvstore/protocol/resp.py",
         'if parts[at] != (BULK_HEADER.get(len(arg)) or b"$%d" % len(arg)):',
         "if False:",
-        "tests/kvstore/commands/test_request_parser.py::test_resp_when_well_formed_then_argv_is_what_was_sent",
+        "tests/kvstore/commands/test_request_parser.py::test_resp_parser_returns_binary_arguments_unchanged",
     ),
     Mutant(
         "lengths-of-sets-unchecked",
@@ -1581,7 +1581,7 @@ MUTANTS: Final = (
         "kvstore/protocol/fast_path.py",
         "        and parts[5::SET_PARTS] == [*map(header_of, map(len, values))]\n",
         "",
-        "tests/kvstore/protocol/test_fast_path.py::test_set_when_its_value_looks_like_more_sets_then_they_are_not_done",
+        "tests/kvstore/protocol/test_fast_path.py::test_set_value_that_looks_like_resp_injects_no_command_on_the_fast_path",
     ),
     Mutant(
         "flush-forgets-sets",
@@ -1589,7 +1589,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "self.dirty.touch_all(names), self.overheads.key_bytes\n",
         "{}, self.overheads.key_bytes\n",
-        "tests/kvstore/protocol/test_fast_path.py::test_sets_when_done_together_then_all_is_as_after_one_by_one",
+        "tests/kvstore/protocol/test_fast_path.py::test_batched_sets_have_the_same_effects_as_single_sets",
     ),
     # ---- Collections ----
     Mutant(
@@ -1598,7 +1598,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "        directory.boundaries[stays] = directory.boundaries[left]\n",
         "",
-        "tests/kvstore/data/engine/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does",
+        "tests/kvstore/data/engine/test_blocks.py::test_block_map_behaves_like_a_python_dict",
     ),
     Mutant(
         "older-block-stays",
@@ -1606,7 +1606,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "        if directory.keys[goes] > directory.keys[stays]:\n",
         "        if directory.keys[goes] < directory.keys[stays]:\n",
-        "tests/kvstore/data/engine/test_blocks.py::test_scan_misses_no_name_that_is_there_all_the_while",
+        "tests/kvstore/data/engine/test_blocks.py::test_block_map_scan_misses_no_stable_key_during_splits_and_merges",
     ),
     Mutant(
         "merged-beside-the-place",
@@ -1614,7 +1614,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "            self._merge_with_neighbour(at - bisect_left(empty, at))\n",
         "            self._merge_with_neighbour(at)\n",
-        "tests/kvstore/data/test_large_collections.py::test_blocks_that_many_removals_leave_are_merged",
+        "tests/kvstore/data/test_large_collections.py::test_bulk_removal_merges_underfull_blocks",
     ),
     Mutant(
         "texts-split-at-a-gap-of-their-own",
@@ -1622,7 +1622,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "    return found if len(found) == len(texts) else [*map(convert, texts)]\n",
         "    return found\n",
-        "tests/kvstore/data/test_large_collections.py::test_strings_are_encoded_together_as_one_by_one",
+        "tests/kvstore/data/test_large_collections.py::test_bulk_string_escaping_matches_escaping_one_by_one",
     ),
     Mutant(
         "chance-of-another-revision",
@@ -1631,7 +1631,7 @@ MUTANTS: Final = (
         'b"%d %d %b" % (context.next_revision,',
         'b"%d %d %b" % (context.revision,',
         "tests/kvstore/scripts/test_script_replies.py"
-        "::test_replies_that_scripts_got_are_what_every_node_makes_of_their_writes",
+        "::test_replies_seen_by_scripts_match_the_replay_of_their_logged_writes",
     ),
     Mutant(
         "removed-member-keeps-its-rank",
@@ -1639,7 +1639,7 @@ MUTANTS: Final = (
         "kvstore/data/zset/sorted_set.py",
         "        self._order.remove(code + member)\n        return True\n",
         "        return True\n",
-        "tests/kvstore/data/test_sorted_sets.py::test_sorted_set_holds_what_a_dict_does",
+        "tests/kvstore/data/test_sorted_sets.py::test_sorted_set_behaves_like_a_dict_ordered_by_score",
     ),
     Mutant(
         "ids-of-the-clock-alone",
@@ -1647,7 +1647,7 @@ MUTANTS: Final = (
         "kvstore/data/stream/stream_commands.py",
         "        return max(first_id_at(stream.now_ms), last_id + 1)\n",
         "        return first_id_at(stream.now_ms)\n",
-        "tests/kvstore/data/test_streams.py::test_entries_of_one_millisecond_get_ids_that_rise",
+        "tests/kvstore/data/test_streams.py::test_xadd_generates_increasing_ids_within_one_millisecond",
     ),
     # ---- Entries of many commands ----
     Mutant(
@@ -1656,7 +1656,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            yield reply, context.revision\n            self._log_position += 1\n",
         "            yield reply, context.revision\n",
-        "tests/kvstore/state/test_levels.py::test_sessions_when_used_in_one_entry_then_a_node_that_restarts_ends_the_same_one",
+        "tests/kvstore/state/test_levels.py::test_lru_order_of_sessions_used_in_one_log_entry_survives_a_restart",
     ),
     Mutant(
         "results-of-another-client",
@@ -1664,7 +1664,7 @@ MUTANTS: Final = (
         "kvstore/execution/engine.py",
         "            found = results[begin : begin + request.size]\n",
         "            found = results[: request.size]\n",
-        "tests/kvstore/execution/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
+        "tests/kvstore/execution/test_pipelines.py::test_each_client_in_a_write_batch_gets_its_own_replies",
     ),
     Mutant(
         "half-of-an-entry-saved",
@@ -1672,7 +1672,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "() if halt else entries",
         "() if halt or results else entries",
-        "tests/raft/apply/test_applier.py::test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is_finished",
+        "tests/raft/apply/test_applier.py::test_snapshot_waits_for_a_half_applied_entry_to_finish",
     ),
     Mutant(
         "half-of-an-entry-left",
@@ -1680,7 +1680,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "(self._stopping and not self._is_taken)",
         "(self._stopping and not self._unfinished)",
-        "tests/raft/apply/test_applier.py::test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished",
+        "tests/raft/apply/test_applier.py::test_applier_shutdown_finishes_a_half_applied_entry",
     ),
     Mutant(
         "failure-spreads",
@@ -1690,7 +1690,7 @@ MUTANTS: Final = (
         '                if isinstance(locals().get("reply"), KVError):\n'
         '                    raise locals()["reply"]\n'
         "                if is_stale:",
-        "tests/kvstore/state/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
+        "tests/kvstore/state/test_store_model.py::test_commands_batched_in_one_entry_behave_as_in_separate_entries",
         seed=2,
     ),
     Mutant(
@@ -1701,7 +1701,7 @@ MUTANTS: Final = (
         "            context.now_ms = now_ms  # a read may have come between two steps\n",
         "        context.now_ms = now_ms\n"
         "        for (envelope, argv), function in zip(writes, functions, strict=True):\n",
-        "tests/kvstore/state/test_levels.py::test_entry_when_readers_come_between_its_commands_then_its_own_time_counts_for_all",
+        "tests/kvstore/state/test_levels.py::test_all_commands_of_an_entry_use_its_timestamp_despite_interleaved_reads",
     ),
     Mutant(
         "plain-writes-without-memory",
@@ -1709,7 +1709,7 @@ MUTANTS: Final = (
         "kvstore/execution/admission.py",
         "lambda service: service.write_rejection() is None",
         "lambda service: True",
-        "tests/kvstore/execution/test_pipelines.py::test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
+        "tests/kvstore/execution/test_pipelines.py::test_fast_path_at_maxmemory_refuses_writes_except_deletions",
     ),
     Mutant(
         "plain-writes-in-a-transaction",
@@ -1717,7 +1717,7 @@ MUTANTS: Final = (
         "kvstore/execution/routing.py",
         "may_batch and client.queue is None and shortcut",
         "may_batch and shortcut",
-        "tests/kvstore/execution/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
+        "tests/kvstore/execution/test_pipelines.py::test_pipelined_requests_get_the_same_replies_as_separate_ones",
     ),
     # ---- Who gets in ----
     Mutant(
@@ -1726,7 +1726,7 @@ MUTANTS: Final = (
         "raft/transport/peer_auth.py",
         "        if require_auth or self.is_required():\n",
         "        if require_auth:\n",
-        "tests/raft/transport/test_peer_auth.py::test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_required",
+        "tests/raft/transport/test_peer_auth.py::test_handshake_with_different_secrets_fails_only_if_authentication_is_required",
     ),
     Mutant(
         "stranger-heard",
@@ -1734,7 +1734,7 @@ MUTANTS: Final = (
         "raft/transport/listener.py",
         "        if not hello.nonce and self.auth.is_required():\n",
         "        if False:\n",
-        "tests/raft/transport/test_peer_auth.py::test_listener_when_a_caller_does_not_authenticate_then_it_objects",
+        "tests/raft/transport/test_peer_auth.py::test_peer_listener_rejects_an_unauthenticated_caller",
     ),
     Mutant(
         "rules-skipped",
@@ -1742,7 +1742,7 @@ MUTANTS: Final = (
         "kvstore/execution/routing.py",
         "client.queue is None and shortcut.is_open_for_client(client)",
         "client.queue is None",
-        "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_fast_path_then_the_rules_apply_too",
+        "tests/kvstore/access/test_access_control.py::test_acl_rules_apply_to_fast_path_requests",
     ),
     Mutant(
         "names-taken-for-options",
@@ -1750,7 +1750,7 @@ MUTANTS: Final = (
         "kvstore/protocol/arguments.py",
         "        at = end\n",
         "        at += 1\n",
-        "tests/kvstore/access/test_users.py::test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_same",
+        "tests/kvstore/access/test_users.py::test_key_extraction_is_not_confused_by_arguments_named_like_options",
     ),
     Mutant(
         "password-in-the-log",
@@ -1758,7 +1758,7 @@ MUTANTS: Final = (
         "kvstore/access/users.py",
         "    return hashlib.sha256(password).hexdigest()\n",
         "    return password.decode()\n",
-        "tests/kvstore/access/test_users.py::test_password_when_compared_then_only_the_right_one_fits",
+        "tests/kvstore/access/test_users.py::test_user_accepts_only_its_exact_passwords",
     ),
     # ---- Transactions and scripts ----
     Mutant(
@@ -1767,7 +1767,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            if version != (0 if database.get(key) is None else database.version(key)):\n",
         "            if False:\n",
-        "tests/kvstore/state/test_transactions.py::test_exec_when_a_watched_key_has_changed_then_it_does_nothing",
+        "tests/kvstore/state/test_transactions.py::test_exec_aborts_if_a_watched_key_has_changed",
     ),
     Mutant(
         "script-on-another-state",
@@ -1775,7 +1775,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "if transaction.read_version not in (None, (context.revision, context.now_ms)):",
         "if False:",
-        "tests/kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again",
+        "tests/kvstore/scripts/test_scheduler.py::test_script_reruns_after_a_conflicting_concurrent_write",
     ),
     # ---- Long commands in parts ----
     Mutant(
@@ -1784,7 +1784,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "        if offset == write.received_bytes:\n",
         "        if offset <= write.received_bytes:\n",
-        "tests/raft/core/test_chunks.py::test_chunk_counts_only_where_the_last_one_ended",
+        "tests/raft/core/test_chunks.py::test_chunk_assembler_tolerates_duplicates_and_rejects_gaps",
     ),
     Mutant(
         "end-without-its-parts",
@@ -1792,7 +1792,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "        return write is not None and write.received_bytes == write.size_bytes\n",
         "        return write is not None\n",
-        "tests/raft/core/test_chunks.py::test_end_without_all_its_chunks_does_nothing",
+        "tests/raft/core/test_chunks.py::test_chunked_command_with_missing_chunks_is_not_applied",
     ),
     Mutant(
         "end-within-a-batch",
@@ -1800,7 +1800,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])",
         "entries[1:]",
-        "tests/raft/core/test_chunks.py::test_result_depends_neither_on_batches_nor_on_a_restart",
+        "tests/raft/core/test_chunks.py::test_chunk_reassembly_does_not_depend_on_batching_or_restarts",
     ),
     Mutant(
         "parts-not-saved",
@@ -1808,7 +1808,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.chunks = store.parts.saved()\n",
         "        self.chunks = []\n",
-        "tests/kvstore/state/test_chunks.py::test_state_that_is_saved_halfway_has_the_chunks_until_their_end",
+        "tests/kvstore/state/test_chunks.py::test_chunked_command_completes_after_a_restart_between_its_chunks",
         seed=1,
     ),
     Mutant(
@@ -1817,7 +1817,7 @@ MUTANTS: Final = (
         "raft/requests/chunked_writes.py",
         "        pending.commands, pending.needs_timestamp = rest, True  # it will be later by then\n",
         "        pending.commands = rest\n",
-        "tests/raft/requests/test_chunked_writes.py::test_long_command_gets_the_time_of_its_end",
+        "tests/raft/requests/test_chunked_writes.py::test_chunked_command_is_timestamped_when_its_last_chunk_is_sent",
     ),
     Mutant(
         "half-of-a-write-refused",
@@ -1825,7 +1825,7 @@ MUTANTS: Final = (
         "raft/requests/chunked_writes.py",
         "OutcomeUnknownError(text) if pending.results else BusyError(text)",
         "BusyError(text)",
-        "tests/raft/requests/test_chunked_writes.py::test_long_write_that_stalls_is_dropped_and_its_caller_gets_the_right_error",
+        "tests/raft/requests/test_chunked_writes.py::test_stalled_chunked_write_is_dropped_with_an_error_to_its_caller",
     ),
     Mutant(
         "long-write-of-a-caller-who-is-gone",
@@ -1833,7 +1833,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        for pending in self._chunked_writes.take_all():\n",
         "        for pending in ():\n",
-        "tests/raft/requests/test_chunked_writes.py::test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes",
+        "tests/raft/requests/test_chunked_writes.py::test_chunked_write_interrupted_by_a_leader_change_must_be_retried",
     ),
     Mutant(
         "parts-before-all-know-them",
@@ -1841,7 +1841,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        if is_long and self._machine.protocol >= CHUNKS_PROTOCOL:\n",
         "        if is_long:\n",
-        "tests/raft/requests/test_chunked_writes.py::test_long_command_is_one_entry_until_all_members_know_chunks",
+        "tests/raft/requests/test_chunked_writes.py::test_large_command_is_not_chunked_until_all_members_support_chunks",
     ),
     Mutant(
         "restore-without-long-commands",
@@ -1849,7 +1849,7 @@ MUTANTS: Final = (
         "kvstore/backups/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), with_timestamp)\n",
         "    _apply(store, [entry])\n",
-        "tests/kvstore/state/test_chunks.py::test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log",
+        "tests/kvstore/state/test_chunks.py::test_log_replay_onto_a_backup_completes_a_partly_stored_chunked_command",
     ),
     # ---- The library ----
     Mutant(
@@ -1859,7 +1859,7 @@ MUTANTS: Final = (
         "        if not inbound.is_authenticated and self.auth.is_required():\n"
         '            raise FrameError("it does not',
         '        if not self.auth:\n            raise FrameError("it does not',
-        "tests/raft/test_replica.py::test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret",
+        "tests/raft/test_replica.py::test_new_node_refuses_to_join_a_cluster_that_lacks_its_secret",
     ),
     Mutant(
         "saved-after-a-fault",
@@ -1867,7 +1867,7 @@ MUTANTS: Final = (
         "raft/node.py",
         "            self.driver.applier.abort_locked()\n",
         "",
-        "tests/raft/test_replica.py::test_fault_ends_the_node_and_not_the_process",
+        "tests/raft/test_replica.py::test_fatal_error_stops_the_replica_but_not_the_process",
     ),
     # ---- Reads from secondaries ----
     Mutant(
@@ -1876,7 +1876,7 @@ MUTANTS: Final = (
         "raft/requests/follower_reads.py",
         "if request is None or (reply.term, reply.number) != (request.term, request.number):",
         "if request is None:",
-        "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
+        "tests/raft/requests/test_follower_reads.py::test_read_index_request_covers_only_reads_that_arrived_before_it",
     ),
     Mutant(
         "question-that-was-sent-already",
@@ -1884,7 +1884,7 @@ MUTANTS: Final = (
         "raft/requests/follower_reads.py",
         "        return self._number + 1\n",
         "        return self._number + (self._request is None)\n",
-        "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
+        "tests/raft/requests/test_follower_reads.py::test_read_index_request_covers_only_reads_that_arrived_before_it",
         seed=12,
     ),
     # ---- Writes through any node ----
@@ -1895,7 +1895,7 @@ MUTANTS: Final = (
         "            self._term, self._number, self._stream = core.term, 0, 0\n",
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
         "            writes._requeue_lost(core.term)\n",
-        "tests/raft/requests/test_forwarding.py::test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
+        "tests/raft/requests/test_forwarding.py::test_batch_forwarded_to_the_old_leader_is_not_resent_when_a_new_one_appears",
         seed=3,
     ),
     Mutant(
@@ -1904,7 +1904,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "        if number == last_accepted + 1 and proposal.stream == stream:\n",
         "        if 0 < number <= last_accepted + 1 and proposal.stream == stream:\n",
-        "tests/raft/requests/test_forwarding.py::test_leader_takes_each_number_once_and_in_order",
+        "tests/raft/requests/test_forwarding.py::test_leader_accepts_each_forwarded_batch_once_and_in_order",
         seed=1,
     ),
     Mutant(
@@ -1913,7 +1913,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
-        "tests/raft/requests/test_forwarding.py::test_leader_takes_only_what_is_for_its_own_term",
+        "tests/raft/requests/test_forwarding.py::test_leader_accepts_forwarded_batches_only_for_its_own_term",
         seed=28,
     ),
     Mutant(
@@ -1922,7 +1922,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "            self._stream += 1\n",
         "            pass\n",
-        "tests/raft/requests/test_forwarding.py::test_batch_when_its_link_breaks_then_it_is_taken_once",
+        "tests/raft/requests/test_forwarding.py::test_forwarded_batch_is_appended_exactly_once_across_a_broken_link",
         seed=1,
     ),
     Mutant(
@@ -1931,7 +1931,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
-        "tests/raft/requests/test_pending_writes.py::test_batch_when_another_mark_is_applied_then_it_is_still_in_flight",
+        "tests/raft/requests/test_pending_writes.py::test_forwarded_batch_is_not_completed_by_the_marker_of_another_batch",
         seed=3,
     ),
     Mutant(
@@ -1948,7 +1948,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
-        "tests/raft/requests/test_pending_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
+        "tests/raft/requests/test_pending_writes.py::test_partly_committed_write_resends_only_its_remaining_commands",
         seed=25,
     ),
     Mutant(
@@ -1957,7 +1957,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.error = error if not pending.results else OutcomeUnknownError(str(error))\n",
         "        pending.error = error\n",
-        "tests/raft/requests/test_pending_writes.py::test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unknown",
+        "tests/raft/requests/test_pending_writes.py::test_write_refused_after_being_partly_applied_has_an_unknown_outcome",
     ),
     Mutant(
         "received-state-says-not-done",
@@ -1965,7 +1965,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "            pending.error = OutcomeUnknownError(HIDDEN_BY_SNAPSHOT)\n",
         "            pending.error = RaftError()\n",
-        "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
+        "tests/raft/requests/test_pending_writes.py::test_write_covered_by_an_installed_snapshot_has_an_unknown_outcome",
         seed=14,
     ),
     Mutant(
@@ -1974,7 +1974,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        while position and self._appended[position - 1].term > term:\n",
         "        while position and self._appended[position - 1].term > term + 99:\n",
-        "tests/raft/requests/test_pending_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
+        "tests/raft/requests/test_pending_writes.py::test_new_leader_answers_both_its_own_writes_and_those_it_had_forwarded",
         seed=3,
     ),
     Mutant(
@@ -1983,7 +1983,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.needs_timestamp = True  # its timestamp is stale by now\n",
         "",
-        "tests/raft/requests/test_pending_writes.py::test_write_that_has_waited_gets_a_new_timestamp",
+        "tests/raft/requests/test_pending_writes.py::test_requeued_write_gets_a_new_timestamp",
     ),
     Mutant(
         "read-index-of-an-earlier-leader",
@@ -1999,7 +1999,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "(entry.term, entry.index) == (placed[0].term, placed[0].next_index)",
         "entry.index == placed[0].next_index",
-        "tests/raft/requests/test_pending_writes.py::test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_its_result",
+        "tests/raft/requests/test_pending_writes.py::test_write_does_not_take_the_result_of_another_leaders_entry_at_its_index",
     ),
     # ---- Clients that wait for an element ----
     Mutant(
@@ -2009,7 +2009,7 @@ MUTANTS: Final = (
         '    "enqueue": {NEW: UNCONFIRMED, CAUGHT_UP: WAITING},\n',
         '    "enqueue": {NEW: WAITING, CAUGHT_UP: WAITING},\n',
         "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
-        "test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new",
+        "test_blpop_on_a_lagging_node_gets_an_element_committed_before_the_call",
     ),
     Mutant(
         "waiters-asked-for-in-vain",
@@ -2018,7 +2018,7 @@ MUTANTS: Final = (
         "                left = count_servable_clients(keys, key, queue, incoming)\n",
         "                left = 99 * count_servable_clients(keys, key, queue, incoming)\n",
         "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
-        "test_many_who_wait_and_one_element_then_one_request_is_in_the_log",
+        "test_one_element_for_many_blocked_clients_puts_one_pop_in_the_log",
     ),
     Mutant(
         "element-seen-on-its-way",
@@ -2026,7 +2026,7 @@ MUTANTS: Final = (
         "kvstore/feeds/blocking/in_flight_pops.py",
         "                if batch.conflicts_with(reads):\n",
         "                if False:\n",
-        "tests/kvstore/feeds/blocking/test_blocked_clients.py::test_element_on_its_way_to_a_client_then_others_do_not_see_it",
+        "tests/kvstore/feeds/blocking/test_blocked_clients.py::test_readers_do_not_see_an_element_whose_blocked_pop_is_in_flight",
     ),
     Mutant(
         "unread-element-lost",
@@ -2035,7 +2035,7 @@ MUTANTS: Final = (
         "            if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):\n",
         "            if False:\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_client_that_leaves_just_before_its_reply_then_the_element_is_requeued",
+        "test_popped_element_is_requeued_if_the_client_closes_just_before_the_reply",
     ),
     Mutant(
         "requeued-element-sent",
@@ -2044,7 +2044,7 @@ MUTANTS: Final = (
         " and self.is_in_doubt(delivery) and ",
         " and False and ",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_node_that_hangs_just_before_the_reply_then_it_sends_only_what_was_not_requeued",
+        "test_node_that_hung_sends_a_popped_element_only_if_it_was_not_requeued",
     ),
     Mutant(
         "unknown-delivery-kept",
@@ -2053,7 +2053,7 @@ MUTANTS: Final = (
         "            return name not in self._known\n",
         "            return False\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_delivery_that_this_node_does_not_know_then_the_element_is_requeued",
+        "test_node_requeues_its_own_unacknowledged_pops_that_it_does_not_track",
     ),
     # ---- Clients that keep what they read ----
     Mutant(
@@ -2063,7 +2063,7 @@ MUTANTS: Final = (
         "            if client is None or cache.awaits_reply or not cache.has_invalidations:\n",
         "            if client is None or not cache.has_invalidations:\n",
         "tests/kvstore/feeds/tracking/test_tracker.py::"
-        "test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it",
+        "test_invalidation_waits_for_the_in_flight_reply_with_the_old_value",
     ),
     Mutant(
         "cache-kept-without-a-primary",
@@ -2072,7 +2072,7 @@ MUTANTS: Final = (
         "        self.feeds.tracking.invalidate_all()\n",
         "",
         "tests/kvstore/feeds/tracking/test_tracker.py::"
-        "test_node_when_it_loses_contact_to_the_primary_then_its_clients_drop_everything_once",
+        "test_losing_the_primary_sends_tracking_clients_one_full_invalidation",
     ),
     Mutant(
         "lost-invalidation-unnoticed",
@@ -2081,7 +2081,7 @@ MUTANTS: Final = (
         "                if redirection is not None and redirection.count >= int(count):\n",
         "                if redirection is not None:\n",
         "tests/kvstore/feeds/tracking/test_redirects.py::"
-        "test_message_that_is_lost_then_the_target_is_cut_off",
+        "test_lost_invalidation_disconnects_the_redirect_target",
     ),
     # ---- Time ----
     Mutant(
@@ -2090,7 +2090,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/execution_context.py",
         "            raise ExpiredKeysError\n",
         "            return True\n",
-        "tests/kvstore/state/test_store.py::test_read_when_a_key_is_due_needs_a_timestamp",
+        "tests/kvstore/state/test_store.py::test_read_of_an_expired_key_needs_a_logged_timestamp_unless_stale_reads_are_on",
         seed=0,
     ),
     Mutant(
@@ -2115,7 +2115,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        now_ms = self.last_stamp_ms = max(self.last_stamp_ms, timestamp_ms)\n",
         "        self.last_stamp_ms = max(self.last_stamp_ms, now_ms := timestamp_ms)\n",
-        "tests/kvstore/state/test_store.py::test_timestamp_when_it_goes_backwards_counts_as_the_last_one",
+        "tests/kvstore/state/test_store.py::test_store_time_does_not_go_back_with_an_older_entry_timestamp",
     ),
     Mutant(
         "purge-of-another-deadline",
@@ -2123,7 +2123,7 @@ MUTANTS: Final = (
         "kvstore/data/keys.py",
         "        if keys.expiry_of(key) == int(expires_at) and not keys.is_alive(key):\n",
         "        if int(expires_at) <= keys.context.now_ms and keys.expiry_of(key) is not None:\n",
-        "tests/kvstore/state/test_store.py::test_purge_when_the_expiry_is_exactly_the_named_one_deletes",
+        "tests/kvstore/state/test_store.py::test_purge_deletes_a_key_only_if_its_expiry_matches_and_has_passed",
     ),
     Mutant(
         "moments-come-back",
@@ -2131,7 +2131,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "                database.purge_unix_expiries()",
         "                pass",
-        "tests/kvstore/state/test_levels.py::test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given",
+        "tests/kvstore/state/test_levels.py::test_px_and_pxat_keys_expire_on_time_across_random_clock_jumps",
     ),
     Mutant(
         "deadlines-forgotten",
@@ -2139,7 +2139,7 @@ MUTANTS: Final = (
         "kvstore/data/table/expiry_index.py",
         "        self._names[chunk] += self._names.pop(chunk + 1)\n",
         "        self._names.pop(chunk + 1)\n",
-        "tests/kvstore/state/test_store.py::test_due_when_expiries_were_tidied_up_still_names_the_rest",
+        "tests/kvstore/state/test_store.py::test_expiry_index_keeps_the_remaining_key_after_most_ttls_are_removed",
     ),
     Mutant(
         "clock-of-the-primary",
@@ -2147,7 +2147,7 @@ MUTANTS: Final = (
         "raft/apply/cluster_clock.py",
         "        return int(self._steady() + self._ahead_ms)\n",
         "        return max(self._wall(), self._last_stamp_ms)\n",
-        "tests/raft/apply/test_cluster_clock.py::test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before",
+        "tests/raft/apply/test_cluster_clock.py::test_cluster_time_ignores_wall_clock_jumps",
         seed=2,
     ),
     Mutant(
@@ -2156,7 +2156,7 @@ MUTANTS: Final = (
         "raft/apply/cluster_clock.py",
         "median_low([wall - steady, *walls_ms])",
         "(wall - steady)",
-        "tests/raft/apply/test_cluster_clock.py::test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say",
+        "tests/raft/apply/test_cluster_clock.py::test_cluster_time_after_a_full_outage_is_the_median_of_the_wall_clocks",
     ),
     # ---- Programs of different versions ----
     Mutant(
@@ -2181,7 +2181,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        _check_level_supported(self.cluster_level.level, self.cluster_level.version)\n",
         "",
-        "tests/kvstore/state/test_on_raft.py::test_restart_with_a_version_below_the_level_of_the_state_then_it_says_so_and_does_not_lead",
+        "tests/kvstore/state/test_on_raft.py::test_node_downgraded_below_the_clusters_feature_level_does_not_campaign",
     ),
     Mutant(
         "entries-of-many-commands-too-early",
@@ -2189,7 +2189,7 @@ MUTANTS: Final = (
         "kvstore/state/entry_payload.py",
         "    if level == 1:\n",
         "    if level == 0:\n",
-        "tests/kvstore/execution/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
+        "tests/kvstore/execution/test_pipelines.py::test_each_client_in_a_write_batch_gets_its_own_replies",
     ),
     Mutant(
         "hash-of-two-levels",
@@ -2197,7 +2197,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        self._record_hash = record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = record_hash\n",
-        "tests/kvstore/state/test_levels.py::test_level_when_it_rises_then_the_hash_covers_the_older_keys_too",
+        "tests/kvstore/state/test_levels.py::test_state_hash_covers_existing_keys_after_a_feature_level_upgrade",
         seed=17,
     ),
     # ---- Replicas of other makers ----
@@ -2207,7 +2207,7 @@ MUTANTS: Final = (
         "kvstore/state/replica_stream.py",
         "    elif not mark:  # a heartbeat begins none: this node does not know the offset\n",
         "    else:\n",
-        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_that_lacks_the_offset_does_not_guess_it",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_without_the_replication_offset_starts_no_stream_on_a_heartbeat",
     ),
     Mutant(
         "replica-stream-restored",
@@ -2215,7 +2215,7 @@ MUTANTS: Final = (
         "kvstore/persistence/state_machine.py",
         'header._replace(membership=b"", membership_index=0, stream=None)',
         'header._replace(membership=b"", membership_index=0)',
-        "tests/kvstore/feeds/psync/test_stream_writer.py::test_restored_backup_has_no_stream",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_restored_backup_has_no_replication_stream",
     ),
     # ---- The simulated driver and disk, to show that the simulation would notice ----
     Mutant(
@@ -2300,7 +2300,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "revision < self.acl_revision and ",
         "False and ",
-        "tests/kvstore/execution/test_stale_admission.py::test_async_write_is_answered_early_only_if_nothing_can_refuse_it",
+        "tests/kvstore/execution/test_stale_admission.py::test_async_write_is_acknowledged_early_only_if_no_acl_or_pause_can_refuse_it",
     ),
     Mutant(
         "pause-not-loaded",

@@ -55,7 +55,7 @@ LOG = Mutant(
     "raft/core/log.py",
     "        return (last_term, last_index) >= (self.last_term, self.last_index)\n",
     "",
-    "tests/raft/core/test_log.py::test_up_to_date_compares_last_terms_then_lengths",
+    "tests/raft/core/test_log.py::test_log_up_to_date_check_ranks_last_term_before_length",
 )
 CORE = Mutant(
     "quick",
@@ -78,7 +78,7 @@ CORE = Mutant(
         (CORE, "import no_such_module", False, "broken: seed=0: ModuleNotFoundError"),
     ],
 )  # fmt: skip
-def test_mutant_is_caught_only_by_what_runs_and_fails(
+def test_harmless_or_broken_mutant_does_not_count_as_caught(
     unmutated: Path, programs: ForkRunner, mutant: Mutant, new: str, caught: bool, by: str
 ) -> None:
     """A mutant that can't run proves nothing, and one that does no harm must be reported."""
@@ -90,7 +90,7 @@ def test_mutant_is_caught_only_by_what_runs_and_fails(
     assert verdict.by.startswith(by)
 
 
-def test_mutant_is_refused_if_its_text_does_not_stand_there_once(tmp_path: Path) -> None:
+def test_mutant_is_rejected_unless_its_pattern_matches_exactly_once(tmp_path: Path) -> None:
     """It would change nothing, or more than it says."""
     (tmp_path / "a.py").write_text("x = 1\nx = 1\n")
 

@@ -13,7 +13,7 @@ from tests.simulated.consensus.simulator import run
 from tests.support.program import ROOT
 
 
-def test_every_mutant_still_fits_the_source() -> None:
+def test_every_mutant_still_applies_to_the_source() -> None:
     """A change of the source that moves a mutant's place has to change the mutant too."""
     misfits = []
     for mutant in MUTANTS:
@@ -42,6 +42,6 @@ def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", CI_SEEDS)
-def test_simulation_of_a_mutants_seed_breaks_no_invariant(seed: int) -> None:
+def test_unmutated_simulation_passes_on_the_seeds_that_catch_mutants(seed: int) -> None:
     """These histories are known to show mistakes, so they are the ones that CI runs."""
     run(seed)

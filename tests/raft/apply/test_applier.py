@@ -116,7 +116,7 @@ class ApplierHarness:
             assert not self.thread.is_alive()
 
 
-def test_loop_when_an_entry_holds_a_value_of_256_kib_then_it_applies_it_itself() -> None:
+def test_event_loop_applies_a_256_kib_entry_without_the_applier_thread() -> None:
     applying = ApplierHarness(1, data=bytes(257 * 1024))
 
     applying.applier.apply_committed()
@@ -124,7 +124,7 @@ def test_loop_when_an_entry_holds_a_value_of_256_kib_then_it_applies_it_itself()
     assert applying.applier.applied_index == applying.last
 
 
-def test_loop_when_it_leaves_an_entry_to_the_applier_thread_then_it_has_no_work() -> None:
+def test_event_loop_does_not_spin_on_an_entry_left_to_the_applier_thread() -> None:
     """Otherwise it would spin until that thread wakes."""
     applying = ApplierHarness(1, data=bytes(STEP_ITEM_BYTES_MAX + 1))
 
@@ -136,7 +136,7 @@ def test_loop_when_it_leaves_an_entry_to_the_applier_thread_then_it_has_no_work(
         assert applying.ended.wait(WAIT_TIMEOUT_S)
 
 
-def test_entry_when_it_takes_many_steps_then_its_proposer_gets_all_results_together() -> None:
+def test_proposer_gets_all_results_of_entries_applied_in_several_steps() -> None:
     applying = ApplierHarness(1, 5, 1, 3)
 
     with applying.running():
@@ -148,7 +148,7 @@ def test_entry_when_it_takes_many_steps_then_its_proposer_gets_all_results_toget
 
 
 @pytest.mark.parametrize("goes", [(3,), (1, 3), (1, 1, 3, 1)])
-def test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is_finished(
+def test_snapshot_waits_for_a_half_applied_entry_to_finish(
     goes: tuple[int, ...],
 ) -> None:
     """After a restart, the commands of that half would be done again."""
@@ -173,7 +173,7 @@ def test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is
         assert saved[0].result(WAIT_TIMEOUT_S) is False
 
 
-def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished() -> None:
+def test_applier_shutdown_finishes_a_half_applied_entry() -> None:
     """Otherwise the state could not be saved any more."""
     applying = ApplierHarness(3)
     begun, go_on = threading.Event(), threading.Event()
@@ -199,7 +199,7 @@ def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_
         assert applying.applier.applied_index == applying.last
 
 
-def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batches(
+def test_applier_runs_cron_and_throttling_between_backlog_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Cron evicts and expires keys, which is most urgent under load."""
@@ -221,7 +221,7 @@ def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batche
 
 @pytest.mark.parametrize("begins_in_loop", [False, True])
 @pytest.mark.parametrize("wish", ["wants_save", "wants_save_retry"])
-def test_applier_when_a_save_becomes_overdue_then_it_can_begin_before_the_next_batch(
+def test_applier_lets_an_overdue_snapshot_begin_before_the_next_batch(
     monkeypatch: pytest.MonkeyPatch, wish: str, begins_in_loop: bool
 ) -> None:
     """With that batch, the save might not fit on the disk."""

@@ -35,7 +35,7 @@ class Server:
         other.clock.on_report(self.clock.report(other.name, 1))
 
 
-def test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before() -> None:
+def test_cluster_time_ignores_wall_clock_jumps() -> None:
     """Neither the jump nor the way back changes it: two seconds last two seconds."""
     server = Server()
     server.clock.become_authoritative(["a"])
@@ -50,7 +50,7 @@ def test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before()
     assert (ahead_ms - begun_ms, server.clock.now_ms() - begun_ms) == (1000, 2000)
 
 
-def test_time_when_another_leads_goes_on_from_what_the_last_one_said() -> None:
+def test_new_leader_continues_the_cluster_time_of_the_old_leader() -> None:
     """The new leader's wall clock is a minute behind.
 
     Locks must not last a minute longer for that.
@@ -66,7 +66,7 @@ def test_time_when_another_leads_goes_on_from_what_the_last_one_said() -> None:
     assert new.clock.now_ms() == old.clock.now_ms()
 
 
-def test_guess_of_a_server_that_has_just_started_gives_way_to_one_that_is_sure() -> None:
+def test_restarted_node_adopts_the_leaders_cluster_time_over_its_wall_clock() -> None:
     """Its wall clock may be ahead. If it led, everybody's locks would end early."""
     sure, new = Server("a"), Server("b", last_stamp_ms=UNIX_MS - 7, wall_ms=UNIX_MS + HOUR_MS)
     sure.clock.become_authoritative(["a", "b"])
@@ -78,7 +78,7 @@ def test_guess_of_a_server_that_has_just_started_gives_way_to_one_that_is_sure()
     assert new.clock.now_ms() == sure.clock.now_ms() == UNIX_MS
 
 
-def test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say() -> None:
+def test_cluster_time_after_a_full_outage_is_the_median_of_the_wall_clocks() -> None:
     """The time that has passed counts, by most of the clocks and not by the leader's alone."""
     last_ms = UNIX_MS - 10_000
     walls = {"a": UNIX_MS + HOUR_MS, "b": UNIX_MS, "c": UNIX_MS + 5}
@@ -94,7 +94,7 @@ def test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say() ->
     assert servers["a"].clock.now_ms() == UNIX_MS + 5
 
 
-def test_guess_when_the_wall_clock_is_set_right_before_anybody_leads_then_follows_it() -> None:
+def test_cluster_time_follows_a_wall_clock_correction_before_the_first_election() -> None:
     """A machine that lost power may start with a wrong time, and get the right one later."""
     servers = [Server(name, wall_ms=UNIX_MS - HOUR_MS) for name in "ab"]
 
@@ -106,7 +106,7 @@ def test_guess_when_the_wall_clock_is_set_right_before_anybody_leads_then_follow
     assert servers[0].clock.now_ms() == UNIX_MS
 
 
-def test_time_after_a_restart_is_never_before_what_the_state_has_seen() -> None:
+def test_cluster_time_after_a_restart_is_never_before_the_last_applied_timestamp() -> None:
     """A wall clock that was set back must not bring an expired key back."""
     server = Server(last_stamp_ms=UNIX_MS, wall_ms=UNIX_MS - HOUR_MS)
 
@@ -117,14 +117,14 @@ def test_time_after_a_restart_is_never_before_what_the_state_has_seen() -> None:
     assert server.clock.now_ms() == UNIX_MS + 100
 
 
-def test_restart_with_an_agreed_offset_counts_from_cluster_time() -> None:
+def test_restarted_node_derives_cluster_time_from_the_replicated_clock_offset() -> None:
     """Unix time minus the offset is what the others would say."""
     server = Server(last_stamp_ms=UNIX_MS - HOUR_MS - 500, offset_ms=HOUR_MS)
 
     assert server.clock.now_ms() == UNIX_MS - HOUR_MS
 
 
-def test_time_after_a_restart_counts_by_the_offset_that_the_log_holds() -> None:
+def test_cluster_time_after_a_restart_prefers_the_logs_clock_offset_to_the_snapshots() -> None:
     """The saved state may have an older one. Here all clocks were years behind at the bootstrap."""
     founded_ms = 1000
     leader = Server(last_stamp_ms=founded_ms)
@@ -137,7 +137,7 @@ def test_time_after_a_restart_counts_by_the_offset_that_the_log_holds() -> None:
     assert leader.clock.now_ms() == founded_ms + 520
 
 
-def test_offset_when_a_server_whose_clock_is_wrong_leads_after_all_were_down_then_stays() -> None:
+def test_leader_with_a_wrong_clock_keeps_the_clock_offset_after_a_full_outage() -> None:
     """It only guessed the time when it heard the others' clocks.
 
     Now it knows better, and that counts.
@@ -162,7 +162,7 @@ def test_offset_when_a_server_whose_clock_is_wrong_leads_after_all_were_down_the
         ({"a": HOUR_MS}, HOUR_MS),
     ],
 )
-def test_offset_to_agree_on_is_the_median_of_a_majority_of_the_wall_clocks(
+def test_proposed_clock_offset_is_the_median_of_a_majority_of_wall_clocks(
     ahead_ms: dict[str, int | None], due_ms: int | None
 ) -> None:
     """The offset decides what an expiry in Unix time means, and so when keys expire."""
@@ -177,7 +177,7 @@ def test_offset_to_agree_on_is_the_median_of_a_majority_of_the_wall_clocks(
     assert leader.clock.due_offset_ms(ahead_ms, 0) == due_ms
 
 
-def test_has_jumped_says_so_once() -> None:
+def test_wall_clock_jump_is_reported_once() -> None:
     """The others learn it at once, because the next expiry in Unix time may depend on it."""
     server = Server()
     assert server.clock.poll_wall_clock_jump()  # it was never told
@@ -190,7 +190,7 @@ def test_has_jumped_says_so_once() -> None:
     assert not server.clock.poll_wall_clock_jump()
 
 
-def test_offset_when_a_report_was_long_on_its_way_then_stays() -> None:
+def test_delayed_clock_report_does_not_change_the_peers_clock_offset() -> None:
     """A slow network must not look like a clock that goes back."""
     leader, other = Server("a"), Server("b")
     leader.clock.become_authoritative("ab")
@@ -203,7 +203,7 @@ def test_offset_when_a_report_was_long_on_its_way_then_stays() -> None:
     assert leader.clock.offsets_ms("b")["b"] == 0
 
 
-def test_time_when_messages_take_no_time_then_is_not_driven_ahead(
+def test_rounding_in_clock_reports_does_not_push_cluster_time_ahead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Members tell each other whole milliseconds. The rounding must not add up."""
@@ -224,7 +224,7 @@ def test_time_when_messages_take_no_time_then_is_not_driven_ahead(
     assert one.now_ms() - begun_ms == passed_ns // 1_000_000
 
 
-def test_time_when_the_leader_stalls_between_its_clocks_then_is_not_ahead() -> None:
+def test_stall_between_clock_readings_does_not_push_cluster_time_ahead() -> None:
     """Otherwise a restore to the present moment lacks a write that was answered before it."""
     readings_ms = count(step=10)  # each reading of a clock takes that long
     clock = ClusterClock(

@@ -21,35 +21,35 @@ def traced(*events):
 BEGAN, WRITTEN = (1.0, "write_began", 7), (3.0, "written")
 
 
-def test_phases_when_asked_for_then_they_add_up() -> None:
+def test_write_latency_phases_sum_to_the_total_latency() -> None:
     trace = traced(BEGAN, WRITTEN, (7.0, "committed", 9))
 
     assert trace.phases(6, began_s=0.5, ended_s=8.0) == WritePhases(0.5, 2.0, 4.0, 1.0)
     assert trace.phases(10, began_s=0.5, ended_s=8.0) is None
 
 
-def test_phases_when_answered_before_the_commit_then_they_end_with_the_disk() -> None:
+def test_write_answered_before_its_commit_has_no_replication_latency() -> None:
     trace = traced(BEGAN, WRITTEN)
 
     assert trace.phases(7, began_s=0.5, ended_s=3.0) == WritePhases(0.5, 2.0, 0.0, 0.0)
 
 
 @pytest.mark.parametrize("later", [[], [WRITTEN]], ids=["still writing", "written"])
-def test_phases_when_others_commit_during_this_nodes_write_then_they_end_with_the_disk(later):
+def test_write_committed_during_the_local_disk_write_has_no_replication_latency(later):
     trace = traced(BEGAN, (2.0, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.5, ended_s=4.0) == WritePhases(0.5, 1.0, 0.0, 2.0)
 
 
 @pytest.mark.parametrize("later", [[], [BEGAN], [BEGAN, WRITTEN]], ids=len)
-def test_phases_when_others_commit_before_this_nodes_write_then_all_was_queueing(later):
+def test_latency_before_a_commit_that_precedes_the_local_disk_write_counts_as_queueing(later):
     """A secondary can learn of an entry and of its commit at once, after a long script."""
     trace = traced((0.75, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.25, ended_s=4.0) == WritePhases(0.5, 0.0, 0.0, 3.25)
 
 
-def test_phases_when_the_entry_is_from_before_the_write_then_there_are_none() -> None:
+def test_write_without_its_own_log_entry_has_no_latency_phases() -> None:
     """A write that was refused has no entry. Its client may have written before, or never (index 0)."""
     trace = traced(BEGAN, WRITTEN, (3.0, "committed", 7))
 
@@ -57,7 +57,7 @@ def test_phases_when_the_entry_is_from_before_the_write_then_there_are_none() ->
     assert trace.phases(0, began_s=2.0, ended_s=9.0) is None
 
 
-def test_phases_when_long_ago_then_they_are_forgotten() -> None:
+def test_latency_trace_keeps_a_bounded_number_of_events() -> None:
     trace = LatencyTrace(SteppedClock())
     for index in range(2 * TRACED_EVENTS_MAX):
         trace.record_write_began(index)

@@ -39,7 +39,7 @@ def with_hung_leader() -> TimedCluster:
     return cluster
 
 
-def test_resign_when_the_disk_hangs_then_timeout_now_does_not_wait_for_it() -> None:
+def test_leader_with_a_hung_disk_transfers_leadership_without_waiting_for_the_disk() -> None:
     cluster = with_hung_leader()
     cluster.report("a", unfit_peers={"b"})
     cluster.run(0.1)
@@ -51,7 +51,7 @@ def test_resign_when_the_disk_hangs_then_timeout_now_does_not_wait_for_it() -> N
     assert cluster["a"].is_writing
 
 
-def test_resign_when_nobody_takes_over_then_the_leader_steps_down_after_a_second() -> None:
+def test_resigning_leader_steps_down_after_a_second_if_nobody_takes_over() -> None:
     """The driver calls it at each tick, which must not prolong the transfer."""
     cluster = with_hung_leader()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
@@ -64,7 +64,7 @@ def test_resign_when_nobody_takes_over_then_the_leader_steps_down_after_a_second
     assert cluster.events == ["leadership transfer timed out: stepping down"]
 
 
-def test_resign_when_no_voter_is_fit_then_the_leader_steps_down_at_once() -> None:
+def test_resigning_leader_steps_down_at_once_if_no_voter_can_take_over() -> None:
     cluster = with_hung_leader()
     cluster.report("a", unfit_peers={"b", "c"})
     cluster.run(0.1)
@@ -80,7 +80,7 @@ def test_resign_when_no_voter_is_fit_then_the_leader_steps_down_at_once() -> Non
 @pytest.mark.parametrize(
     "setup", [{}, {"voters": "abcde"}, {"witness": "b", "clients": "c"}, {"learners": "d"}], ids=str
 )
-def test_leader_when_slow_then_transfers_after_some_seconds(setup: dict[str, Any]) -> None:
+def test_slow_leader_transfers_leadership_within_five_seconds(setup: dict[str, Any]) -> None:
     cluster = TimedCluster(**setup)
     cluster.has_writes = True
 
@@ -92,7 +92,7 @@ def test_leader_when_slow_then_transfers_after_some_seconds(setup: dict[str, Any
     ]
 
 
-def test_leader_when_slow_and_the_transfer_fails_then_steps_down() -> None:
+def test_slow_leader_steps_down_if_the_leadership_transfer_fails() -> None:
     cluster = TimedCluster()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
 
@@ -101,7 +101,7 @@ def test_leader_when_slow_and_the_transfer_fails_then_steps_down() -> None:
     assert cluster.seconds_until(lambda: cluster.leader is None) <= 6
 
 
-def test_leader_when_slow_because_busy_then_stays() -> None:
+def test_leader_that_is_slow_from_load_keeps_leadership() -> None:
     """The next one would be as slow. Late answers from the busy time do not count afterwards."""
     cluster = TimedCluster()
     cluster.report("a", is_busy=True)
@@ -117,7 +117,9 @@ def test_leader_when_slow_because_busy_then_stays() -> None:
 
 
 @pytest.mark.parametrize(("slow", "found"), [("abc", ""), ("b", "b")])
-def test_leader_when_all_are_slow_or_only_a_follower_then_stays(slow: str, found: str) -> None:
+def test_leader_keeps_leadership_if_all_nodes_or_only_a_follower_are_slow(
+    slow: str, found: str
+) -> None:
     """A slow server finds all peers late, and accuses none."""
     cluster = TimedCluster()
 
@@ -129,7 +131,7 @@ def test_leader_when_all_are_slow_or_only_a_follower_then_stays(slow: str, found
     assert cluster["b"].detector.slow_peers == set()
 
 
-def test_leader_when_only_a_minority_finds_it_slow_then_stays(
+def test_leader_keeps_leadership_if_only_a_minority_finds_it_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = TimedCluster()
@@ -143,7 +145,7 @@ def test_leader_when_only_a_minority_finds_it_slow_then_stays(
     assert cluster.is_undisturbed
 
 
-def test_leader_when_it_was_always_distant_then_stays() -> None:
+def test_leader_with_constantly_high_latency_keeps_leadership() -> None:
     cluster = TimedCluster(clients="")
     cluster.slow_ms["a"], cluster.clients = SLOW_MS, "b"
 
@@ -152,7 +154,7 @@ def test_leader_when_it_was_always_distant_then_stays() -> None:
     assert cluster.is_undisturbed
 
 
-def test_leader_when_it_stalls_twice_then_stays() -> None:
+def test_leader_keeps_leadership_after_two_short_stalls() -> None:
     """One stall is one late second, however many pings it holds up."""
     cluster = TimedCluster(suspicion_ticks_min=100)
 
@@ -167,7 +169,7 @@ def test_leader_when_it_stalls_twice_then_stays() -> None:
 
 
 @pytest.mark.parametrize("clients", "abc")
-def test_leader_when_it_misses_a_voter_then_transfers_to_one_that_reaches_all(
+def test_leader_cut_off_from_one_voter_transfers_to_a_fully_connected_voter(
     clients: str,
 ) -> None:
     """The leader may never hear from the only server that has requests."""
@@ -187,7 +189,7 @@ def test_leader_when_it_misses_a_voter_then_transfers_to_one_that_reaches_all(
     [({}, "ac"), ({"witness": "b"}, "a"), ({"early_failover": False}, "a")],
     ids=["dead voter", "witness", "switched off"],
 )
-def test_leader_when_a_transfer_would_help_no_client_or_is_switched_off_then_stays(
+def test_cut_link_causes_no_leadership_transfer_if_useless_or_disabled(
     setup: dict[str, Any], cut_from: str
 ) -> None:
     cluster = TimedCluster(clients="a", **setup)
@@ -198,7 +200,7 @@ def test_leader_when_a_transfer_would_help_no_client_or_is_switched_off_then_sta
     assert cluster.is_undisturbed
 
 
-def test_leader_when_a_transfer_for_a_cut_link_fails_then_goes_on() -> None:
+def test_leader_keeps_leadership_if_the_transfer_for_a_cut_link_fails() -> None:
     cluster = TimedCluster()
     cluster["c"].may_campaign = False
 
@@ -217,7 +219,7 @@ def cut_leader_from_b(cluster: TimedCluster) -> None:
     cluster.cut(cluster.leader or "", "b")
 
 
-def test_transfers_when_the_fault_follows_the_leader_then_the_pause_doubles() -> None:
+def test_backoff_between_repeated_automatic_leadership_transfers_doubles() -> None:
     """Each pause binds the next leader too. After a long calm it is short again."""
     cluster = TimedCluster(clients="abc")
     cut_leader_from_b(cluster)
@@ -239,7 +241,7 @@ def test_transfers_when_the_fault_follows_the_leader_then_the_pause_doubles() ->
 
 
 @pytest.mark.parametrize("sickness", ["bad disk", "slow"])
-def test_transfer_goes_to_no_voter_that_was_sick_lately(sickness: str) -> None:
+def test_leadership_is_not_transferred_to_a_recently_unhealthy_voter(sickness: str) -> None:
     cluster = TimedCluster()
     cluster.report("c", has_bad_disk=sickness == "bad disk")
     cluster.slow_ms["c"] = SLOW_MS * (sickness == "slow")
@@ -259,7 +261,7 @@ def test_transfer_goes_to_no_voter_that_was_sick_lately(sickness: str) -> None:
 
 
 @pytest.mark.parametrize("setup", [{}, {"clients": ""}, {"early_failover": False}], ids=str)
-def test_preferred_leader_when_it_has_kept_up_for_a_minute_then_leads(
+def test_preferred_leader_takes_over_after_keeping_up_for_a_minute(
     setup: dict[str, Any],
 ) -> None:
     cluster = TimedCluster(preferred_leader="c", **setup)
@@ -275,7 +277,9 @@ def test_preferred_leader_when_it_has_kept_up_for_a_minute_then_leads(
 @pytest.mark.parametrize(
     "setup", [{"witness": "c"}, {"voters": "ab", "learners": "c"}, {"voters": "abd"}], ids=str
 )
-def test_preferred_leader_when_it_is_no_full_voter_then_is_ignored(setup: dict[str, Any]) -> None:
+def test_preferred_leader_is_ignored_if_it_is_a_witness_learner_or_non_member(
+    setup: dict[str, Any],
+) -> None:
     cluster = TimedCluster(preferred_leader="c", **setup)
 
     wait(cluster, 2 * PREFERRED_S)
@@ -284,7 +288,7 @@ def test_preferred_leader_when_it_is_no_full_voter_then_is_ignored(setup: dict[s
 
 
 @pytest.mark.parametrize("fault", ["cut link", "outdated", "bad disk"])
-def test_preferred_leader_when_it_is_unfit_then_does_not_lead(fault: str) -> None:
+def test_unhealthy_preferred_leader_does_not_take_over(fault: str) -> None:
     cluster = TimedCluster(preferred_leader="c")
     cluster.cut("c", "b" if fault == "cut link" else "c")
     cluster.report("a", unfit_peers=["c"] * (fault == "outdated"))
@@ -297,7 +301,7 @@ def test_preferred_leader_when_it_is_unfit_then_does_not_lead(fault: str) -> Non
     assert cluster.is_undisturbed
 
 
-def test_preferred_leader_when_it_was_silent_for_seconds_then_its_minute_begins_again() -> None:
+def test_stall_restarts_the_preferred_leaders_one_minute_probation() -> None:
     """A machine that flaps would get the leadership, and lose it with an outage."""
     cluster = TimedCluster(preferred_leader="c")
     wait(cluster, PREFERRED_S - 10)
@@ -308,7 +312,7 @@ def test_preferred_leader_when_it_was_silent_for_seconds_then_its_minute_begins_
     assert cluster.is_undisturbed
 
 
-def test_preferred_leader_when_slow_then_loses_the_leadership_for_ten_minutes() -> None:
+def test_slow_preferred_leader_loses_leadership_for_ten_minutes() -> None:
     """Sickness outranks the preference."""
     cluster = TimedCluster(preferred_leader="a")
     cluster.slow_ms["a"] = SLOW_MS
@@ -341,7 +345,7 @@ HANDOVERS = {
 @pytest.mark.parametrize("handover", HANDOVERS)
 @pytest.mark.parametrize("fault", ["dead", "silent", "silent while idle"])
 @pytest.mark.parametrize(("failed", "other"), ["bc", "cb"])
-def test_handover_passes_over_a_failed_voter(handover, fault, failed, other) -> None:
+def test_leadership_transfer_skips_a_failed_voter(handover, fault, failed, other) -> None:
     cluster = TimedCluster(clients="" if "idle" in fault else "a")
     cluster.frozen = failed
     cluster.report("a", down_links=[failed] * (fault == "dead"))
@@ -354,7 +358,7 @@ def test_handover_passes_over_a_failed_voter(handover, fault, failed, other) -> 
 
 
 @pytest.mark.parametrize(("dead", "transferee"), [("b", None), ("c", "b")])
-def test_transfer_ends_at_once_only_if_its_target_has_died(dead, transferee) -> None:
+def test_leadership_transfer_aborts_at_once_only_if_its_target_has_died(dead, transferee) -> None:
     cluster = TimedCluster()
     cluster.frozen = "b"
     cluster["a"].transfer_leadership_to("b")
@@ -365,7 +369,7 @@ def test_transfer_ends_at_once_only_if_its_target_has_died(dead, transferee) -> 
     assert (cluster.leader, cluster["a"].leadership.transferee) == ("a", transferee)
 
 
-def test_named_target_that_hangs_holds_writes_for_a_second_and_deposes_nobody_later() -> None:
+def test_leadership_transfer_to_a_hung_node_aborts_in_a_second_with_no_later_election() -> None:
     cluster = TimedCluster(clients="")
     cluster.frozen = "b"
     cluster.run(0.5)
@@ -380,7 +384,7 @@ def test_named_target_that_hangs_holds_writes_for_a_second_and_deposes_nobody_la
     assert cluster.is_undisturbed
 
 
-def test_target_that_stalls_after_it_was_told_to_campaign_still_takes_over() -> None:
+def test_transfer_target_that_stalls_after_timeout_now_still_takes_over() -> None:
     cluster = TimedCluster()
     cluster.has_writes = True
     cluster.run(1)
@@ -396,7 +400,7 @@ def test_target_that_stalls_after_it_was_told_to_campaign_still_takes_over() -> 
 
 
 @pytest.mark.parametrize("clients", ["", "a"])
-def test_distant_voter_is_not_taken_for_a_silent_one(clients) -> None:
+def test_leadership_transfer_to_a_high_latency_voter_succeeds(clients) -> None:
     cluster = TimedCluster(clients=clients)
     cluster.slow_ms["b"] = 300
     cluster.run(11)

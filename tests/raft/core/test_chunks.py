@@ -45,7 +45,7 @@ class Server:
         return results
 
 
-def test_write_is_applied_as_its_commands_in_their_order() -> None:
+def test_chunked_write_applies_its_commands_in_order() -> None:
     commands = [b"a", LONG, b"b", LONG[::-1], b"12345"]
     its_parts, rest = cut(*commands)
     server = Server()
@@ -57,7 +57,7 @@ def test_write_is_applied_as_its_commands_in_their_order() -> None:
     assert server.parts.saved() == []
 
 
-def test_chunk_counts_only_where_the_last_one_ended() -> None:
+def test_chunk_assembler_tolerates_duplicates_and_rejects_gaps() -> None:
     """So a node that does not know the outcome of a chunk can propose it again."""
     (first, second, third), (end,) = cut(LONG)
     server = Server()
@@ -70,7 +70,7 @@ def test_chunk_counts_only_where_the_last_one_ended() -> None:
 
 
 @pytest.mark.parametrize("what", ["lacks a part", "was dropped", "was done"])
-def test_end_without_all_its_chunks_does_nothing(what: str) -> None:
+def test_chunked_command_with_missing_chunks_is_not_applied(what: str) -> None:
     its_parts, (end,) = cut(LONG)
     before = {
         "lacks a part": its_parts[:-1],
@@ -83,7 +83,7 @@ def test_end_without_all_its_chunks_does_nothing(what: str) -> None:
     assert len(server.commands) == (what == "was done")
 
 
-def test_end_with_a_time_makes_its_command_say_that_time() -> None:
+def test_chunked_command_gets_the_timestamp_of_its_final_entry() -> None:
     """Other entries stay as they are. Without a time, so does the command."""
     its_parts, (end,) = cut(LONG)
     log = [chunks.with_timestamp(EntryChunk(each), 77) for each in (*its_parts, end)]
@@ -95,7 +95,7 @@ def test_end_with_a_time_makes_its_command_say_that_time() -> None:
     assert server.commands == [LONG + b"@77"]
 
 
-def test_write_beyond_the_limit_is_refused_until_there_is_space(
+def test_new_chunked_write_is_rejected_while_incomplete_writes_fill_the_buffer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its whole size counts from its first chunk on, so what has begun can be finished."""
@@ -110,7 +110,7 @@ def test_write_beyond_the_limit_is_refused_until_there_is_space(
 
 @pytest.mark.slow
 @given(data=st.data())
-def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject) -> None:
+def test_chunk_reassembly_does_not_depend_on_batching_or_restarts(data: st.DataObject) -> None:
     """Chunks of two writes come in any order, also twice, with drops between them."""
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
@@ -132,7 +132,7 @@ def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject)
     assert {*single.commands} <= {LONG, b"x", b"abcdefg", b"ABCDEFGHI"}
 
 
-def test_command_that_takes_several_steps_is_joined_once() -> None:
+def test_chunked_command_applied_in_several_steps_is_reassembled_once() -> None:
     its_parts, (end,) = cut(LONG)
     server, seen = Server(), list[Entry]()
     server.apply(its_parts)
@@ -147,7 +147,7 @@ def test_command_that_takes_several_steps_is_joined_once() -> None:
     assert seen[0] is seen[1]
 
 
-def test_command_that_this_version_does_not_know_keeps_its_chunks_for_the_next() -> None:
+def test_chunks_of_an_unknown_command_are_kept_until_the_node_is_upgraded() -> None:
     """The state is saved before that entry, and the log may no longer have the chunks."""
     its_parts, (end,) = cut(LONG)
     older = Server()
@@ -162,7 +162,7 @@ def test_command_that_this_version_does_not_know_keeps_its_chunks_for_the_next()
     assert Server(older.parts.saved()).apply([end]) == [LONG]
 
 
-def test_bytes_that_are_no_chunk_are_refused() -> None:
+def test_malformed_chunks_are_rejected() -> None:
     """At the peer port, and in a saved state: to apply them would end the node."""
     (first, second, _), (end,) = cut(LONG)
     for good in (first, end, chunks.drop_marker(1)):
@@ -182,7 +182,7 @@ def test_bytes_that_are_no_chunk_are_refused() -> None:
             ChunkAssembler(saved)
 
 
-def test_entries_have_the_bytes_of_protocol_7() -> None:
+def test_chunk_entries_keep_the_byte_format_of_protocol_7() -> None:
     """Logs hold them."""
     (_, _, last), (end,) = cut(LONG, write_id=0xAB)
 

@@ -57,7 +57,9 @@ CUTS: dict[str, tuple[dict[str, Any], Callable[[TimedCluster], object], str]] = 
 @EITHER_MODE
 @pytest.mark.parametrize("has_writes", [False, True])
 @pytest.mark.parametrize("case", CUTS)
-def test_server_when_cut_off_then_it_alone_knows_within_a_second(case, has_writes, early_failover):
+def test_only_the_partitioned_nodes_detect_isolation_within_a_second(
+    case, has_writes, early_failover
+):
     setup, cut, names = CUTS[case]
     cluster = TimedCluster(**setup, early_failover=early_failover)
     cluster.has_writes = has_writes
@@ -77,7 +79,9 @@ def test_server_when_cut_off_then_it_alone_knows_within_a_second(case, has_write
 @pytest.mark.parametrize("setup", [{}, {"voters": "abcde"}, {"delay_ms": 100}], ids=str)
 @pytest.mark.parametrize("name", "ab")
 @pytest.mark.slow
-def test_server_when_frozen_then_nobody_is_cut_off(name, setup, seconds, early_failover):
+def test_frozen_node_makes_no_node_consider_itself_partitioned(
+    name, setup, seconds, early_failover
+):
     cluster = TimedCluster(**setup, clients="bc", early_failover=early_failover)
 
     cluster.frozen = name
@@ -87,7 +91,7 @@ def test_server_when_frozen_then_nobody_is_cut_off(name, setup, seconds, early_f
     assert during | ever_cut_off(cluster, 2) == set()
 
 
-def test_follower_when_it_hears_only_a_leader_with_a_majority_then_is_not_cut_off():
+def test_follower_that_reaches_only_a_leader_with_quorum_is_not_partitioned():
     cluster = TimedCluster("abcde")
 
     cluster.cut("b", "cde")
@@ -95,7 +99,7 @@ def test_follower_when_it_hears_only_a_leader_with_a_majority_then_is_not_cut_of
     assert ever_cut_off(cluster, 3) == set()
 
 
-def test_server_when_its_loop_is_late_then_unread_answers_do_not_count():
+def test_node_with_a_lagging_event_loop_does_not_consider_itself_partitioned():
     cluster = TimedCluster(early_failover=False)
     cluster.report("b", is_loop_late=True)
 
@@ -104,7 +108,7 @@ def test_server_when_its_loop_is_late_then_unread_answers_do_not_count():
     assert "b" not in ever_cut_off(cluster, 3)
 
 
-def test_peers_when_in_long_work_then_may_be_silent():
+def test_silence_of_peers_that_announced_long_work_is_not_taken_for_a_partition():
     cluster = TimedCluster(clients="a")
     for name in "bc":
         cluster.report(name, is_in_long_work=True)
@@ -115,7 +119,7 @@ def test_peers_when_in_long_work_then_may_be_silent():
     assert ever_cut_off(cluster, 2) == set()
 
 
-def test_peers_when_busy_then_may_be_later_than_they_have_been():
+def test_partition_detection_under_load_tolerates_longer_delays_than_seen_before():
     cluster = TimedCluster(clients="a")
     cluster.report("a", is_busy=True)
     cluster.freeze("bc", 0.6)
@@ -126,7 +130,7 @@ def test_peers_when_busy_then_may_be_later_than_they_have_been():
     assert ever_cut_off(cluster, 0.9) == set()
 
 
-def test_busy_leader_when_a_peer_has_hung_lately_then_knows_a_cut_once_that_peer_is_unreachable():
+def test_busy_leader_detects_a_partition_once_a_recently_hung_peer_is_unreachable():
     cluster = TimedCluster(clients="a")
     cluster.report("a", is_busy=True)
     cluster.freeze("b", 4)
@@ -138,7 +142,7 @@ def test_busy_leader_when_a_peer_has_hung_lately_then_knows_a_cut_once_that_peer
     assert cut_off(cluster) == "a"
 
 
-def test_busy_peers_when_one_long_stall_follows_another_then_may_be_as_late_again():
+def test_partition_detection_under_load_tolerates_repeated_long_stalls():
     cluster = TimedCluster(clients="a")
     cluster.report("a", is_busy=True)
     for _ in range(2):
@@ -151,7 +155,7 @@ def test_busy_peers_when_one_long_stall_follows_another_then_may_be_as_late_agai
 
 
 @pytest.mark.parametrize("others", ["a", "ac"])
-def test_idle_server_when_asked_then_pings_once_and_finds_a_cut(others):
+def test_idle_node_pings_its_peers_on_a_health_probe_and_detects_a_partition(others):
     cluster = TimedCluster(clients="")
     cluster.pings.clear()
     run_asking(cluster, "b", 3)

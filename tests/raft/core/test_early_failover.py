@@ -44,7 +44,7 @@ def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
     ],
     ids=str,
 )
-def test_leader_when_silent_then_is_replaced_after_a_third_of_a_second(
+def test_early_failover_replaces_a_silent_leader_in_under_a_second(
     setup: dict[str, Any],
 ) -> None:
     """Requests on one server are enough: the others join in its pings."""
@@ -59,7 +59,7 @@ def test_leader_when_silent_then_is_replaced_after_a_third_of_a_second(
 @pytest.mark.parametrize(
     "setup", [{"clients": ""}, {"early_failover": False}, {"old": "a"}], ids=str
 )
-def test_leader_when_idle_or_old_or_switched_off_then_only_the_timer_replaces_it(
+def test_without_early_failover_pings_a_silent_leader_lasts_until_the_election_timeout(
     setup: dict[str, Any],
 ) -> None:
     """A leader of an older version answers no ping, however well it is."""
@@ -73,7 +73,7 @@ def test_leader_when_idle_or_old_or_switched_off_then_only_the_timer_replaces_it
 
 
 @pytest.mark.parametrize("lost", [("ba", "ca"), ("ab", "ac")], ids=["receives", "sends"])
-def test_leader_when_it_only_sends_or_only_receives_then_is_replaced(lost: tuple[str, ...]) -> None:
+def test_leader_behind_a_one_way_partition_is_replaced(lost: tuple[str, ...]) -> None:
     """The appends of a leader that hears nothing must not end each campaign."""
     cluster = TimedCluster()
     cluster.has_writes = True
@@ -83,7 +83,7 @@ def test_leader_when_it_only_sends_or_only_receives_then_is_replaced(lost: tuple
     assert cluster.seconds_until_replaced() <= 1.5
 
 
-def test_leader_when_it_answers_before_another_is_elected_then_is_followed_at_once() -> None:
+def test_followers_return_to_a_suspected_leader_that_answers_before_an_election() -> None:
     cluster = TimedCluster()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
     cluster.freeze("a", 1.5)
@@ -94,7 +94,7 @@ def test_leader_when_it_answers_before_another_is_elected_then_is_followed_at_on
     assert cluster["b"].leader_id == cluster["c"].leader_id == "a"
 
 
-def test_leader_when_it_steps_down_then_its_pings_spare_the_others_the_timeout() -> None:
+def test_leader_that_steps_down_is_replaced_before_the_election_timeout() -> None:
     cluster = TimedCluster()
 
     cluster["a"].step_down_temporarily()
@@ -102,7 +102,7 @@ def test_leader_when_it_steps_down_then_its_pings_spare_the_others_the_timeout()
     assert cluster.seconds_until_replaced() <= 0.5
 
 
-def test_leader_when_a_majority_is_silent_then_knows_that_it_is_cut_off() -> None:
+def test_leader_detects_that_it_is_cut_off_from_the_majority() -> None:
     cluster = TimedCluster(clients="a")
     cluster.cut("b")
     cluster.run(2)
@@ -117,9 +117,7 @@ def test_leader_when_a_majority_is_silent_then_knows_that_it_is_cut_off() -> Non
 
 
 @pytest.mark.parametrize(("voters", "minority"), [("abc", "b"), ("abcde", "bc"), ("abc", "bd")])
-def test_minority_when_it_suspects_the_leader_then_deposes_nobody(
-    voters: str, minority: str
-) -> None:
+def test_minority_that_suspects_the_leader_cannot_depose_it(voters: str, minority: str) -> None:
     """Among three voters d is a learner, which does not count."""
     cluster = TimedCluster(voters, learners="" if "d" in voters else "d", clients=minority)
 
@@ -142,7 +140,7 @@ def test_pause_of_all_servers_causes_no_election() -> None:
 
 
 @pytest.mark.parametrize("working", ["a", "bc"])
-def test_long_work_when_announced_then_causes_no_election(working: str) -> None:
+def test_announced_long_running_work_causes_no_election(working: str) -> None:
     """The leader can't answer then, and followers can't read its answers."""
     cluster = TimedCluster()
     for name in working:
@@ -156,7 +154,7 @@ def test_long_work_when_announced_then_causes_no_election(working: str) -> None:
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-def test_leader_when_busy_then_may_stall_for_longer_than_it_did_before(is_busy: bool) -> None:
+def test_leader_survives_a_longer_stall_only_if_it_reports_high_load(is_busy: bool) -> None:
     cluster = TimedCluster()
     cluster.report("a", is_busy=is_busy)
     stall_unnoticed(cluster, 0.7)
@@ -166,7 +164,7 @@ def test_leader_when_busy_then_may_stall_for_longer_than_it_did_before(is_busy: 
     assert cluster.is_undisturbed is is_busy
 
 
-def test_busy_leader_when_only_one_follower_has_had_late_answers_then_is_replaced_in_2_s() -> None:
+def test_one_slow_follower_link_does_not_delay_the_failover_of_a_busy_leader() -> None:
     """That was the follower's link, and not the leader's load."""
     cluster = TimedCluster()
     cluster.report("a", is_busy=True)
@@ -180,7 +178,9 @@ def test_busy_leader_when_only_one_follower_has_had_late_answers_then_is_replace
     assert cluster.seconds_until_replaced() <= 2
 
 
-def test_leader_when_it_commits_then_is_not_suspected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_that_keeps_committing_is_not_deposed_for_missed_pings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It has a majority, though its answers may be queued behind entries."""
     cluster = TimedCluster()
     cluster.has_writes = True
@@ -191,7 +191,7 @@ def test_leader_when_it_commits_then_is_not_suspected(monkeypatch: pytest.Monkey
     assert cluster.is_undisturbed
 
 
-def test_leader_when_a_long_message_of_it_is_arriving_then_is_not_suspected() -> None:
+def test_leader_is_not_deposed_while_its_large_message_is_still_arriving() -> None:
     cluster = TimedCluster()
 
     for _ in range(12):
@@ -201,7 +201,7 @@ def test_leader_when_a_long_message_of_it_is_arriving_then_is_not_suspected() ->
     assert cluster.is_undisturbed
 
 
-def test_leader_when_distant_then_gets_ten_round_trips() -> None:
+def test_failure_detector_waits_ten_round_trips_for_a_distant_leader() -> None:
     cluster = TimedCluster(delay_ms=100)
 
     cluster.cut("a")
@@ -210,7 +210,7 @@ def test_leader_when_distant_then_gets_ten_round_trips() -> None:
     assert cluster["b"].detector.network_delay_ms == 200
 
 
-def test_leader_when_its_slow_link_has_healed_then_is_not_taken_for_distant() -> None:
+def test_failover_is_fast_again_after_a_slow_link_has_healed() -> None:
     cluster = TimedCluster()
     cluster.slow_ms["c"] = 300
     cluster.run(10)
@@ -223,7 +223,7 @@ def test_leader_when_its_slow_link_has_healed_then_is_not_taken_for_distant() ->
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_network_delay_when_it_grows_then_is_noticed_unless_load_explains_it(is_busy: bool) -> None:
+def test_network_delay_estimate_rises_with_latency_unless_the_leader_is_busy(is_busy: bool) -> None:
     """Batches overlap only for distance. Under load that would make them small and costly."""
     cluster = TimedCluster(early_failover=False)
     cluster.report("a", is_busy=is_busy)
@@ -246,7 +246,7 @@ def test_network_delay_when_it_grows_then_is_noticed_unless_load_explains_it(is_
         (3.5, 0, 0.3),
     ],
 )
-def test_wait_follows_the_leaders_recent_delays_but_not_its_hangs(
+def test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hangs(
     stall_s: float, calm_s: int, wait_s: float
 ) -> None:
     """A stall also holds up the ping that was sent 0.1 s before it."""
@@ -259,7 +259,7 @@ def test_wait_follows_the_leaders_recent_delays_but_not_its_hangs(
     assert wait_s <= cluster.seconds_until(lambda: bool(cluster.events)) <= wait_s + 0.25
 
 
-def test_wait_when_no_delay_was_measured_yet_then_is_a_second() -> None:
+def test_failure_detector_waits_a_second_until_it_has_measured_a_delay() -> None:
     cluster = TimedCluster(clients="")
     cluster.clients = "b"
     cluster.run(0.3)
@@ -270,7 +270,7 @@ def test_wait_when_no_delay_was_measured_yet_then_is_a_second() -> None:
 
 
 @pytest.mark.parametrize("wait_s", [0.7, 2])
-def test_wait_is_never_shorter_than_the_operator_has_set(wait_s: float) -> None:
+def test_failure_detector_timeout_is_never_below_the_configured_minimum(wait_s: float) -> None:
     cluster = TimedCluster(suspicion_ticks_min=round(100 * wait_s))
 
     cluster.cut("a")
@@ -278,7 +278,7 @@ def test_wait_is_never_shorter_than_the_operator_has_set(wait_s: float) -> None:
     assert wait_s <= cluster.seconds_until_replaced() <= wait_s + 0.4
 
 
-def test_followers_whose_own_loops_are_late_wait_for_a_second() -> None:
+def test_followers_with_a_lagging_event_loop_tolerate_a_short_leader_stall() -> None:
     """The leader's answers may be waiting to be read."""
     cluster = TimedCluster()
     for name in "bc":
@@ -292,9 +292,7 @@ def test_followers_whose_own_loops_are_late_wait_for_a_second() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_busy", [False, True])
 @pytest.mark.parametrize("hang_s", [1.5, 3.5, 6])
-def test_leaders_when_each_hangs_in_turn_then_each_is_replaced_as_soon(
-    hang_s: float, is_busy: bool
-) -> None:
+def test_failover_stays_fast_when_successive_leaders_hang(hang_s: float, is_busy: bool) -> None:
     cluster = TimedCluster(clients="abc")
     for name in "abc":
         cluster.report(name, is_busy=is_busy)
@@ -307,7 +305,7 @@ def test_leaders_when_each_hangs_in_turn_then_each_is_replaced_as_soon(
 
 
 @pytest.mark.slow
-def test_leaders_when_each_stalls_in_turn_then_the_leadership_settles() -> None:
+def test_repeated_short_leader_stalls_stop_causing_elections() -> None:
     """No server is deposed twice for the same noise."""
     cluster = TimedCluster(clients="abc")
 
@@ -324,7 +322,7 @@ def test_leaders_when_each_stalls_in_turn_then_the_leadership_settles() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", ["a", "c"])
 @pytest.mark.parametrize("clients", ["b", ""])
-def test_round_trips_when_they_span_a_freeze_then_do_not_measure_the_link(
+def test_round_trip_estimate_ignores_pings_that_span_a_process_freeze(
     frozen: str, clients: str
 ) -> None:
     """Neither for the server that was frozen nor for the others, and not the second time either."""
@@ -343,7 +341,7 @@ def test_round_trips_when_they_span_a_freeze_then_do_not_measure_the_link(
             assert not any(d.slow_peers or d.network_delay_ms > 2 for d in detectors)
 
 
-def test_round_trips_when_the_link_turns_slower_than_a_stall_then_are_measured() -> None:
+def test_round_trip_estimate_tracks_a_link_that_becomes_very_slow() -> None:
     cluster = TimedCluster(early_failover=False)
 
     cluster.slow_ms["c"] = 600
@@ -353,7 +351,7 @@ def test_round_trips_when_the_link_turns_slower_than_a_stall_then_are_measured()
     assert cluster["b"].detector.slow_peers == {"c"}
 
 
-def test_round_trips_when_answers_only_come_in_bursts_then_are_measured() -> None:
+def test_round_trip_estimate_counts_ping_replies_that_arrive_in_bursts() -> None:
     peer = PeerHealth()
 
     for sent_ms in range(0, 6000, 100):
@@ -363,7 +361,7 @@ def test_round_trips_when_answers_only_come_in_bursts_then_are_measured() -> Non
 
 
 @pytest.mark.slow
-def test_cluster_when_idle_then_sends_no_pings() -> None:
+def test_idle_cluster_sends_no_pings() -> None:
     """Also after it was active: servers must not keep each other pinging."""
     cluster = TimedCluster(clients="")
     assert cluster.pings == []
@@ -379,14 +377,14 @@ def test_cluster_when_idle_then_sends_no_pings() -> None:
     assert cluster.pings == []
 
 
-def test_pings_go_only_to_voters_that_know_them_and_some_fill_a_packet() -> None:
+def test_pings_go_only_to_voters_whose_version_supports_them() -> None:
     cluster = TimedCluster(learners="d", old="c")
 
     assert {ping.to for ping in cluster.pings if not ping.is_answer} == {*"ab"}
     assert {ping.padding for ping in cluster.pings} == {b"", PADDING}
 
 
-def test_ping_when_unanswered_then_is_repeated_on_a_new_connection() -> None:
+def test_unanswered_ping_is_resent_after_a_reconnect() -> None:
     """Otherwise a server that has become idle would await the lost answer."""
     cluster = TimedCluster()
     detector = cluster["b"].detector
@@ -412,7 +410,7 @@ def test_ping_of_a_later_term_changes_no_term() -> None:
 # ---- A follower's log ----------------------------------------------------------------------------
 
 
-def test_follower_when_its_disk_hangs_then_commits_pipelined_entries() -> None:
+def test_follower_with_a_hung_disk_still_advances_its_commit_index() -> None:
     """But it acknowledges none of them."""
     cluster = TimedCluster()
     synced_index = cluster["c"].log.last_index
@@ -425,7 +423,7 @@ def test_follower_when_its_disk_hangs_then_commits_pipelined_entries() -> None:
     assert not cluster["c"].is_log_stalled
 
 
-def test_follower_when_it_gets_no_more_entries_then_its_log_is_stalled_until_it_does() -> None:
+def test_follower_reports_a_stalled_log_while_it_receives_no_entries() -> None:
     cluster = TimedCluster()
     cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
 
@@ -435,7 +433,7 @@ def test_follower_when_it_gets_no_more_entries_then_its_log_is_stalled_until_it_
     assert cluster.seconds_until(lambda: not cluster["c"].is_log_stalled) <= 0.3
 
 
-def test_follower_when_it_can_not_save_a_new_leaders_term_then_its_log_is_stalled() -> None:
+def test_follower_that_cannot_persist_a_new_term_reports_a_stalled_log() -> None:
     cluster = TimedCluster(clients="")
     cluster.hung_disks = "c"
 
@@ -444,7 +442,7 @@ def test_follower_when_it_can_not_save_a_new_leaders_term_then_its_log_is_stalle
     assert cluster.seconds_until(lambda: cluster["c"].is_log_stalled) <= 2.5
 
 
-def test_follower_when_the_leader_is_gone_then_its_log_is_not_stalled() -> None:
+def test_follower_does_not_report_a_stalled_log_while_the_leader_is_unreachable() -> None:
     """No other server would do better, so its requests wait for the next leader."""
     cluster = TimedCluster(early_failover=False)
     cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
@@ -460,7 +458,7 @@ def test_follower_when_the_leader_is_gone_then_its_log_is_not_stalled() -> None:
 # ---- Cut links -----------------------------------------------------------------------------------
 
 
-def test_link_when_cut_between_followers_then_the_leader_knows_after_some_seconds() -> None:
+def test_leader_detects_a_cut_link_between_two_followers() -> None:
     cluster = TimedCluster()
     detector = cluster["a"].detector
 
@@ -473,7 +471,7 @@ def test_link_when_cut_between_followers_then_the_leader_knows_after_some_second
     assert cluster.is_undisturbed
 
 
-def test_link_when_a_peer_numbers_the_voters_differently_then_is_not_cut_from_itself() -> None:
+def test_peer_that_reports_itself_unreachable_does_not_count_as_a_cut_link() -> None:
     """A peer that lacks a change of the membership reports by the old positions."""
     cluster = TimedCluster(clients="")
 
@@ -499,7 +497,7 @@ def test_link_when_a_peer_numbers_the_voters_differently_then_is_not_cut_from_it
         ("a", "", "a", [], 0),
     ],
 )
-def test_failures_tolerated_when_links_are_cut_then_a_full_voter_must_reach_a_majority(
+def test_number_of_tolerated_failures_accounts_for_cut_links(
     voters: str, witness: str, alive: str, cuts: list[str], tolerated: int
 ) -> None:
     members = membership(voters, witness=witness)

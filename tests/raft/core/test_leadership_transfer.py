@@ -33,7 +33,7 @@ def sent(core: RaftCore) -> list[Message]:
     return list(ready.messages)
 
 
-def test_target_that_has_everything_is_notified_at_once() -> None:
+def test_leadership_transfer_sends_timeout_now_at_once_to_an_up_to_date_target() -> None:
     core = lead()
 
     core.transfer_leadership_to("b")
@@ -42,7 +42,7 @@ def test_target_that_has_everything_is_notified_at_once() -> None:
     assert core.role is Role.LEADER, "until the other is elected"
 
 
-def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
+def test_leadership_transfer_skips_a_voter_that_is_unfit_to_lead() -> None:
     """Otherwise all writes would be refused until the leader gives up waiting for it."""
     for unfit, fit in ("b", "c"), ("c", "b"):
         core = lead()
@@ -55,7 +55,7 @@ def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
         assert core.leadership.transferee == fit
 
 
-def test_target_when_one_voter_lags_in_applying_is_the_other_unless_there_is_no_choice() -> None:
+def test_leadership_transfer_prefers_a_voter_that_does_not_lag_in_applying() -> None:
     for lagging, other in ("b", "c"), ("c", "b"):
         unnamed, without_choice, named = lead(), lead(), lead()
         without_choice.detector.local = LocalHealth(unfit_peers={other})
@@ -68,7 +68,7 @@ def test_target_when_one_voter_lags_in_applying_is_the_other_unless_there_is_no_
         assert without_choice.leadership.transferee == named.leadership.transferee == lagging
 
 
-def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -> None:
+def test_timeout_now_waits_until_all_entries_are_committed_and_on_the_target() -> None:
     """Otherwise the outcome of a write in flight would be unknown."""
     core = lead()
     core.propose([b"x"])
@@ -85,7 +85,7 @@ def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -
     assert sent(core) == [TimeoutNow("a", "b", core.term)]
 
 
-def test_target_is_notified_when_the_leaders_own_disk_completes_the_majority() -> None:
+def test_timeout_now_is_sent_when_the_leaders_own_disk_write_completes_the_commit() -> None:
     """No later message may come that would make the leader check again."""
     core = lead()
     core.propose([b"x"])
@@ -101,7 +101,7 @@ def test_target_is_notified_when_the_leaders_own_disk_completes_the_majority() -
     assert sent(core) == [TimeoutNow("a", "b", core.term)]
 
 
-def test_nothing_new_is_accepted_while_it_lasts() -> None:
+def test_leader_rejects_writes_and_membership_changes_during_a_leadership_transfer() -> None:
     """Otherwise the target might never catch up."""
     core = lead()
     core.transfer_leadership_to("b")
@@ -114,7 +114,7 @@ def test_nothing_new_is_accepted_while_it_lasts() -> None:
         core.transfer_leadership_to("c")
 
 
-def test_leader_goes_on_if_the_target_does_not_take_over() -> None:
+def test_leader_accepts_writes_again_after_a_leadership_transfer_times_out() -> None:
     """It accepts writes again after a minimum election timeout. Reads were never refused."""
     core = lead()
     core.transfer_leadership_to("b")
@@ -128,7 +128,7 @@ def test_leader_goes_on_if_the_target_does_not_take_over() -> None:
     core.propose([b"x"])
 
 
-def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
+def test_leadership_transfer_picks_the_most_up_to_date_voter_by_default() -> None:
     core = lead()
     core.propose([b"x"])
     flush(core)
@@ -141,7 +141,7 @@ def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
     assert core.leadership.transferee == "c"
 
 
-def test_who_is_no_voter_or_silent_is_not_a_target() -> None:
+def test_leadership_transfer_to_a_non_member_or_silent_voter_is_refused() -> None:
     core = lead()
     with pytest.raises(BusyError):
         core.transfer_leadership_to("stranger")
@@ -153,7 +153,7 @@ def test_who_is_no_voter_or_silent_is_not_a_target() -> None:
         core.transfer_leadership_to("b")
 
 
-def test_target_campaigns_at_once_without_asking_first() -> None:
+def test_timeout_now_starts_an_election_without_a_pre_vote() -> None:
     core = server("b")
     core.step(TimeoutNow("a", "b", core.term))
 
@@ -164,7 +164,7 @@ def test_target_campaigns_at_once_without_asking_first() -> None:
     assert all(request.transfer and not request.pre_vote for request in requests)
 
 
-def test_stale_order_to_campaign_is_ignored() -> None:
+def test_timeout_now_of_an_older_term_is_ignored() -> None:
     core = lead(server("b"))
     core.step(TimeoutNow("a", "b", core.term - 1))
 
@@ -172,7 +172,7 @@ def test_stale_order_to_campaign_is_ignored() -> None:
     assert sent(core) == []
 
 
-def test_leader_stickiness_does_not_apply_when_the_leader_asked_for_the_election() -> None:
+def test_vote_request_of_a_leadership_transfer_overrides_leader_stickiness() -> None:
     """Without the ``transfer`` mark they would not even answer (thesis 4.2.3)."""
     core = lead()
     term, last = core.term + 1, core.log.last_index
@@ -185,7 +185,7 @@ def test_leader_stickiness_does_not_apply_when_the_leader_asked_for_the_election
     assert VoteReply("a", "b", term, True, False) in sent(core)
 
 
-def test_leader_that_gives_way_may_lead_again() -> None:
+def test_leader_that_steps_down_temporarily_may_campaign_again() -> None:
     core = lead()
 
     core.step_down_temporarily()
@@ -210,7 +210,7 @@ def test_leader_that_gives_way_may_lead_again() -> None:
         (DiskSpace.LOW, (None, None), ""),  # a new leader knows nothing about the others' disks
     ],
 )
-def test_successor_when_the_leaders_disk_is_low_is_one_with_which_a_majority_has_space(
+def test_leader_low_on_disk_hands_over_only_if_a_majority_has_free_space(
     own: DiskSpace, others: Sequence[DiskSpace | None], heirs: str
 ) -> None:
     """Otherwise the cluster would refuse writes although a majority has free disk space."""

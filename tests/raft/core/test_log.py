@@ -17,7 +17,7 @@ def make_log(*terms: int, window_bytes_max: int = 1 << 20) -> RaftLog:
 
 
 @pytest.mark.parametrize("index", [-1, 3])
-def test_term_at_raises_outside_the_log(index: int) -> None:
+def test_log_raises_for_the_term_of_an_index_it_does_not_hold(index: int) -> None:
     """The log must not guess the term of an entry that it does not hold."""
     with pytest.raises(IndexError):
         make_log(1, 1).term_at(index)
@@ -33,14 +33,14 @@ def test_term_at_raises_outside_the_log(index: int) -> None:
         (9, 1, False),  # longer, but of an earlier term
     ],
 )
-def test_up_to_date_compares_last_terms_then_lengths(
+def test_log_up_to_date_check_ranks_last_term_before_length(
     last_index: int, last_term: int, up_to_date: bool
 ) -> None:
     """The later term wins. If the terms are equal, the longer log wins (paper 5.4.1)."""
     assert make_log(1, 1, 2).is_up_to_date(last_index, last_term) is up_to_date
 
 
-def test_entries_stops_at_the_byte_limit_but_gives_at_least_one() -> None:
+def test_log_returns_entries_up_to_the_byte_limit_but_at_least_one() -> None:
     """Batches are bounded, but an entry that is larger than the bound must travel all the same."""
     log = make_log(1, 1, 1)
     size_bytes = entry_bytes(log_of(1)[0])
@@ -51,7 +51,7 @@ def test_entries_stops_at_the_byte_limit_but_gives_at_least_one() -> None:
     assert log.entries(4, 1 << 20) == ()
 
 
-def test_written_counts_what_is_still_in_the_log() -> None:
+def test_disk_write_of_truncated_entries_does_not_advance_the_stable_index() -> None:
     """If the entries of a write are replaced before it ends, it says nothing about the new ones."""
     log = RaftLog()
     log.append(log_of(1, 1))
@@ -67,7 +67,7 @@ def test_written_counts_what_is_still_in_the_log() -> None:
     assert log.stable_index == 2
 
 
-def test_trim_keeps_what_is_not_durable_or_not_applied() -> None:
+def test_log_cache_keeps_entries_that_are_not_yet_durable_or_applied() -> None:
     """An entry leaves memory only when it is on disk and in the state machine."""
     log = make_log(1, 1, 1, 1, window_bytes_max=30)
     log.append([Entry(5, 1, EntryKind.COMMAND, b"not durable")])
@@ -81,7 +81,7 @@ def test_trim_keeps_what_is_not_durable_or_not_applied() -> None:
     assert log.entries(5, 100) is not None
 
 
-def test_trim_within_the_budget_keeps_everything() -> None:
+def test_log_cache_evicts_nothing_while_under_its_size_limit() -> None:
     """A follower that lags a little gets its entries from memory."""
     log = make_log(1, 1, 1)
 
@@ -101,7 +101,7 @@ def compacted_log() -> RaftLog:
     return log
 
 
-def test_compacted_log_agrees_with_every_leader_before_its_base() -> None:
+def test_consistency_check_passes_for_any_index_that_was_compacted_away() -> None:
     """All entries before the base were committed. At the base and after it the terms decide.
 
     Source: paper figure 3 (leader completeness).
@@ -118,12 +118,14 @@ def test_compacted_log_agrees_with_every_leader_before_its_base() -> None:
 @pytest.mark.parametrize(
     ("index", "term", "expected"), [(6, 3, 4), (6, 2, 4), (9, 4, 6), (3, 2, 3), (1, 1, 1)]
 )
-def test_last_index_up_to_term_of_a_compacted_log(index: int, term: int, expected: int) -> None:
+def test_search_for_an_older_term_stops_at_the_start_of_a_compacted_log(
+    index: int, term: int, expected: int
+) -> None:
     """It goes back to the base at most: the terms before it are not known."""
     assert compacted_log().last_index_up_to_term(index, term) == expected
 
 
-def test_compact_drops_only_what_is_stable_and_never_less() -> None:
+def test_log_compaction_never_drops_an_entry_that_is_not_on_disk() -> None:
     """An entry that is not on disk has no other copy. A smaller first index is old news."""
     log = compacted_log()
     log.append([Entry(7, 4, EntryKind.COMMAND, b"not durable")])
@@ -150,7 +152,7 @@ def test_committed_entry_is_never_truncated(index: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_log_equals_a_plain_list_whatever_is_done_to_it(seed: int) -> None:
+def test_raft_log_matches_a_list_model_under_random_operations(seed: int) -> None:
     """Random appends, commits, truncations, writes, trims and compactions, against a list."""
     rng = random.Random(seed)
     log, model, stable, base = RaftLog(window_bytes_max=200), list[Entry](), 0, 0
@@ -194,7 +196,7 @@ def test_log_equals_a_plain_list_whatever_is_done_to_it(seed: int) -> None:
         assert log.entries(stable + 1, 1 << 20) is not None, "not on disk and not in memory"
 
 
-def test_resize_window_when_it_shrinks_evicts_applied_entries_at_once() -> None:
+def test_shrinking_the_log_cache_evicts_applied_entries_at_once() -> None:
     log = make_log(1, 1, 1, 1)
     log.commit_to(4)
     log.trim(2)
@@ -206,7 +208,7 @@ def test_resize_window_when_it_shrinks_evicts_applied_entries_at_once() -> None:
     assert log.entries(3, 100) is not None
 
 
-def test_is_applying_behind_when_unapplied_entries_fill_the_window() -> None:
+def test_log_reports_apply_lag_when_unapplied_entries_fill_its_cache() -> None:
     log = make_log(1, 1, 1, 1, window_bytes_max=30)
     log.commit_to(4)
     before = log.is_applying_behind

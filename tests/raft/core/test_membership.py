@@ -11,7 +11,7 @@ def membership_log() -> MembershipLog:
     return MembershipLog("a", [(9, membership("abc")), (1, membership("a")), (5, membership("ab"))])
 
 
-def test_membership_log_knows_who_was_a_member_when() -> None:
+def test_membership_log_returns_the_membership_in_force_at_an_index() -> None:
     """The latest is in force. A saved state needs the one that was in force at its index."""
     log = membership_log()
 
@@ -21,7 +21,7 @@ def test_membership_log_knows_who_was_a_member_when() -> None:
     assert log.at(0) == (0, Membership())
 
 
-def test_membership_log_that_is_compacted_keeps_the_change_that_is_in_force_there() -> None:
+def test_membership_log_compaction_keeps_the_membership_still_in_force() -> None:
     """Its entry is gone from the log, but what it said still holds."""
     log = membership_log()
 

@@ -93,7 +93,7 @@ def test_learner_and_non_member_never_campaign(voters: str, learners: str) -> No
     assert (core.role, core.term) == (Role.FOLLOWER, 0)
 
 
-def test_learner_that_hears_no_leader_asks_the_voters_for_one() -> None:
+def test_learner_without_a_leader_probes_the_voters_with_pre_votes() -> None:
     """By a pre-vote, which changes nothing. A leader that has removed it meanwhile will tell it."""
     asking, fresh = server("d", learners="d"), server("d", "")
 
@@ -119,7 +119,7 @@ def test_votes_of_learners_and_non_members_are_not_counted() -> None:
     assert core.role is Role.CANDIDATE
 
 
-def test_votes_and_appends_are_taken_from_servers_outside_the_own_membership() -> None:
+def test_server_accepts_vote_requests_and_appends_from_unknown_members() -> None:
     """This server may not have received the membership that the sender is in (thesis 4.1)."""
     fresh = server("z", "")
 
@@ -131,7 +131,7 @@ def test_votes_and_appends_are_taken_from_servers_outside_the_own_membership() -
     assert (fresh.leader_id, fresh.log.commit_index) == ("q", 1)
 
 
-def test_learner_waits_for_its_vote_while_the_leadership_is_handed_over() -> None:
+def test_learner_is_not_promoted_during_a_leadership_transfer() -> None:
     """No change is proposed then. Proposing one once ended the leader's process."""
     core = leader_with_learner()
     core.transfer_leadership_to("b")
@@ -146,7 +146,7 @@ def test_learner_waits_for_its_vote_while_the_leadership_is_handed_over() -> Non
     assert core.membership == membership("abcd")
 
 
-def test_learner_that_holds_only_a_part_is_not_promoted() -> None:
+def test_learner_with_an_incomplete_log_is_not_promoted() -> None:
     """It answers at once. But a round of catching up ends where the log ended when the round began.
 
     Source: thesis 4.2.1.
@@ -177,7 +177,7 @@ def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
     assert not core.membership.is_voter("d")
 
 
-def test_learner_that_is_to_stay_one_is_neither_promoted_nor_dropped() -> None:
+def test_permanent_learner_is_neither_promoted_nor_dropped() -> None:
     """It never counts, however close it follows. It may be away for a weekend, too."""
     config = replace(CONFIG, learner_ticks_max=50, catch_up_ticks_max=200)
     core = lead(server(config=config))
@@ -207,7 +207,7 @@ def leader_with_silent_learner(learner: Member) -> RaftCore:
 
 
 @pytest.mark.parametrize("sign", ["an append reply", "a snapshot reply"])
-def test_learner_that_is_heard_of_is_kept_however_far_behind(sign: str) -> None:
+def test_lagging_learner_is_not_dropped_as_silent_while_it_replies(sign: str) -> None:
     """A large state takes long."""
     core = leader_with_silent_learner(member("d", voter=False))
     if sign == "an append reply":
@@ -221,7 +221,7 @@ def test_learner_that_is_heard_of_is_kept_however_far_behind(sign: str) -> None:
     assert core.take_log_events() == []
 
 
-def test_learner_that_is_heard_of_but_does_not_catch_up_is_dropped_in_the_end() -> None:
+def test_learner_that_replies_but_never_catches_up_is_eventually_dropped() -> None:
     """Otherwise it would keep its name, and cost the leader work, for ever (thesis 4.2.1)."""
     timeout_ticks = 200
     core = lead(server(config=replace(SHORT_LEARNER_TIMEOUT, catch_up_ticks_max=timeout_ticks)))
@@ -351,7 +351,7 @@ def test_membership_changes_one_at_a_time() -> None:
     assert put_member(core, member("e", voter=False)) == 3
 
 
-def test_new_leader_promotes_a_learner_it_inherited_which_counts_at_once() -> None:
+def test_new_leader_promotes_an_inherited_learner_and_counts_it_in_the_quorum() -> None:
     """Two of three were enough; with four voters it takes three."""
     core = lead(server(learners="d"))
 
@@ -381,7 +381,7 @@ def test_member_that_moved_gets_its_new_address() -> None:
 # ---- Objections --------------------------------------------------------------------------------
 
 
-def test_objection_to_a_newcomer_names_whose_place_it_would_take() -> None:
+def test_new_member_is_refused_if_its_name_or_address_is_taken() -> None:
     """A name and an address belong to one member."""
     members = membership("abc")
 
@@ -390,7 +390,7 @@ def test_objection_to_a_newcomer_names_whose_place_it_would_take() -> None:
     assert members.reason_not_to_add(member("x")._replace(port=1)) == ""
 
 
-def test_objection_to_a_move_does_not_name_the_member_itself() -> None:
+def test_member_that_changes_address_conflicts_only_with_other_members() -> None:
     """It may keep its own name and its own port."""
     alone = Membership((member("a"), member("b")._replace(port=1)))
 
@@ -398,7 +398,7 @@ def test_objection_to_a_move_does_not_name_the_member_itself() -> None:
     assert "is taken by b" in alone.reason_not_to_add(member("a")._replace(port=1))
 
 
-def test_objection_to_an_eighth_voter() -> None:
+def test_eighth_voter_is_refused() -> None:
     """Every commit waits for a majority. But one more learner is fine."""
     full = Membership(tuple(member(f"n{i}")._replace(port=i) for i in range(VOTERS_MAX)))
 
@@ -407,7 +407,7 @@ def test_objection_to_an_eighth_voter() -> None:
     assert full.reason_not_to_add(member("n1")._replace(port=99)) == ""
 
 
-def test_objection_to_the_removal_of_a_non_member_and_of_the_only_voter() -> None:
+def test_removing_a_non_member_or_the_only_voter_is_refused() -> None:
     """The first is a typing error, the second would end the cluster."""
     members = membership("a", "d")
 
@@ -416,7 +416,7 @@ def test_objection_to_the_removal_of_a_non_member_and_of_the_only_voter() -> Non
     assert members.reason_not_to_remove("d") == ""
 
 
-def test_membership_travels_with_all_that_is_known_of_a_member() -> None:
+def test_membership_survives_encoding_and_decodes_from_the_older_format() -> None:
     """A membership from before learners could stay learners is understood, too."""
     members = membership("a", "d").with_member(member("e", voter=False, stays_learner=True))
     older = members.encode().replace(b'"stays_learner": false, ', b"")
@@ -429,7 +429,7 @@ def test_membership_travels_with_all_that_is_known_of_a_member() -> None:
 
 
 @pytest.mark.parametrize(("removed", "left"), [("c", "ab"), ("a", "bc")])
-def test_removed_member_counts_no_more_as_soon_as_the_entry_is_appended(
+def test_removed_member_leaves_the_quorum_as_soon_as_the_entry_is_appended(
     removed: str, left: str
 ) -> None:
     """Two of three voters are left, and both are needed; the leader may have removed itself."""
@@ -463,7 +463,7 @@ def test_leader_that_removes_itself_steps_down_when_that_is_committed() -> None:
     assert flush(core) == []
 
 
-def test_leader_that_removes_itself_still_needs_the_others_answers_to_lead() -> None:
+def test_leader_that_removes_itself_no_longer_counts_itself_in_the_quorum() -> None:
     """Only the voters that are left count for check-quorum and reads (thesis 4.2.2, 6.2, 6.4)."""
     core = lead(server(voters="ab"))
     remove_member(core, "a")
@@ -487,7 +487,7 @@ def test_leader_that_removes_itself_still_needs_the_others_answers_to_lead() -> 
         (DiskSpace.NONE, (DiskSpace.PLENTY, DiskSpace.PLENTY), DiskSpace.NONE),
     ],
 )
-def test_leader_relies_on_the_free_space_that_a_majority_of_the_disks_has(
+def test_usable_disk_space_is_limited_by_the_leader_and_by_the_majority(
     own: DiskSpace, others: tuple[DiskSpace, DiskSpace], left: DiskSpace
 ) -> None:
     """And on its own disk.
@@ -518,7 +518,7 @@ def test_follower_reports_its_free_disk_space_with_each_reply() -> None:
     assert (agreed.disk_space, refused.disk_space) == (DiskSpace.LOW, DiskSpace.LOW)
 
 
-def test_read_that_waits_for_a_member_that_is_removed_goes_on() -> None:
+def test_pending_read_completes_when_the_member_it_waits_for_is_removed() -> None:
     """The removed member's answer is no longer needed. The leader alone is a majority now.
 
     Source: thesis 4.2.2, 6.4.
@@ -533,7 +533,7 @@ def test_read_that_waits_for_a_member_that_is_removed_goes_on() -> None:
     assert reads.take() == [(1, ["r"])]
 
 
-def test_removal_that_would_leave_too_few_who_answer_is_refused() -> None:
+def test_member_removal_that_would_leave_no_live_majority_is_refused() -> None:
     """It would be in force at once. Then it could neither be committed nor taken back.
 
     Source: thesis 4.1 (a change takes effect when it is appended).
@@ -574,7 +574,7 @@ def bring_up_to_date(leader: RaftCore, follower: RaftCore) -> None:
                 leader.step(reply)
 
 
-def test_removed_server_is_notified_for_a_while_only() -> None:
+def test_leader_stops_replicating_to_a_removed_server_after_a_timeout() -> None:
     """It may be gone permanently. Most often that is why it was removed."""
     core = leader_that_removed_c()
     tick_heard(core, CONFIG.election_ticks_max * 2 - 1, "b")
@@ -586,7 +586,7 @@ def test_removed_server_is_notified_for_a_while_only() -> None:
     assert not core.leadership.next_append_for_follower("c")
 
 
-def test_removed_server_is_notified_until_it_is_committed() -> None:
+def test_leader_replicates_to_a_removed_server_until_the_removal_commits() -> None:
     """Before that its removal is not certain."""
     core = lead()
     remove_member(core, "c")
@@ -598,7 +598,7 @@ def test_removed_server_is_notified_until_it_is_committed() -> None:
     assert "c" in core.leadership.progress
 
 
-def test_removed_server_far_behind_is_notified_for_as_long_as_it_makes_progress() -> None:
+def test_leader_replicates_to_a_removed_server_as_long_as_it_makes_progress() -> None:
     """It needs all entries up to the one that removes it."""
     core = lead(server(log=log_of(*[1] * 8)))
     core.leadership.progress["c"].match_index = 2
@@ -617,7 +617,7 @@ def test_removed_server_far_behind_is_notified_for_as_long_as_it_makes_progress(
 
 
 @pytest.mark.parametrize("sign", ["it campaigns", "it connects"])
-def test_removed_server_that_comes_back_later_is_notified_then(sign: str) -> None:
+def test_removed_server_that_returns_later_learns_of_its_removal(sign: str) -> None:
     """The leader notices it by its requests for votes, or by its new connection (thesis 4.2.3)."""
     leader, removed = leader_that_removed_c(), follower_c()
     tick_heard(leader, CONFIG.election_ticks_max * 2, "b")
@@ -636,7 +636,7 @@ def test_removed_server_that_comes_back_later_is_notified_then(sign: str) -> Non
     assert removed.is_removed
 
 
-def test_removed_server_that_is_behind_the_log_is_notified_by_a_snapshot() -> None:
+def test_removed_server_behind_the_compacted_log_is_sent_a_snapshot() -> None:
     """It needs the log after the state too, so it keeps getting that for a while."""
     core = leader_that_removed_c()
     core.compacted_to(3)
@@ -657,7 +657,7 @@ def test_removed_server_that_is_behind_the_log_is_notified_by_a_snapshot() -> No
     assert "c" not in core.leadership.progress
 
 
-def test_snapshot_without_this_server_shows_that_it_was_removed() -> None:
+def test_server_learns_of_its_removal_from_a_snapshot_that_omits_it() -> None:
     """It was a member once, and the cluster went on without it."""
     core = follower_c()
     core.restore(Snapshot(9, 1, membership("ab"), 7))
@@ -665,7 +665,7 @@ def test_snapshot_without_this_server_shows_that_it_was_removed() -> None:
     assert core.is_removed
 
 
-def test_server_that_is_not_yet_added_is_not_removed() -> None:
+def test_server_not_yet_added_does_not_consider_itself_removed() -> None:
     """The memberships from before it came do not name it either, in the log and in a state."""
     fresh = server("d", "")
     assert not fresh.is_removed
@@ -683,7 +683,7 @@ def test_server_that_is_not_yet_added_is_not_removed() -> None:
     assert not fresh.is_removed
 
 
-def test_removal_that_is_not_committed_is_no_removal() -> None:
+def test_server_does_not_consider_itself_removed_until_the_removal_commits() -> None:
     """It may still be rolled back, and here it is (thesis 4.1)."""
     core = follower_c()
     replies(core, AppendEntries("a", "c", 1, 1, 1, (change(2, 1, membership("ab")),), 1, 1))
@@ -698,7 +698,7 @@ def test_removal_that_is_not_committed_is_no_removal() -> None:
 
 
 @pytest.mark.parametrize("by", ["the log", "a state"])
-def test_admission_that_was_rolled_back_is_none(by: str) -> None:
+def test_server_whose_addition_was_rolled_back_does_not_consider_itself_removed(by: str) -> None:
     """Only a committed change has really happened (thesis 4.1)."""
     core = server("d", "")
     founded = change(1, 1, membership("abc"))
@@ -715,7 +715,7 @@ def test_admission_that_was_rolled_back_is_none(by: str) -> None:
     assert not core.is_removed
 
 
-def test_removal_is_known_after_its_entry_was_compacted() -> None:
+def test_server_remembers_its_removal_after_log_compaction() -> None:
     core = server("c", log=[change(1, 1, membership("abc")), change(2, 1, membership("ab"))])
     replies(core, AppendEntries("a", "c", 1, 2, 1, (), 2, 1))
 
@@ -724,7 +724,7 @@ def test_removal_is_known_after_its_entry_was_compacted() -> None:
     assert core.is_removed
 
 
-def test_member_that_connects_is_no_outsider() -> None:
+def test_member_that_reconnects_is_not_timed_out_like_a_removed_server() -> None:
     """It gets the log as long as it is a member. A new server may connect before it is added."""
     core, follower = lead(), server()
     core.leadership.on_connected("d")
@@ -740,7 +740,7 @@ def test_member_that_connects_is_no_outsider() -> None:
     assert not follower.leadership.progress, "only a leader sends the log"
 
 
-def test_new_leader_gives_the_removed_one_what_it_asks_for() -> None:
+def test_new_leader_informs_a_server_that_the_previous_leader_removed() -> None:
     """The leader that removed it may be gone."""
     removed = follower_c()
     log = [Entry(1, 1, EntryKind.NOOP, b""), change(2, 1, membership("ab"))]

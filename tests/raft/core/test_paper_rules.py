@@ -115,7 +115,7 @@ def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
         assert (heartbeat.entries, heartbeat.round) == ((), core.leadership.round)
 
 
-def test_timeout_is_drawn_again_for_every_election() -> None:
+def test_election_timeout_is_randomized_again_for_every_election() -> None:
     """Timeouts lie in the interval and differ, so a split vote is soon resolved."""
     core = server()
     campaigns = [0]
@@ -141,7 +141,7 @@ def test_stepping_down_within_a_term_keeps_the_vote() -> None:
     assert not votes_for(leader, request_vote(leader.term, 9, leader.term))
 
 
-def test_timer_starts_again_when_a_vote_is_granted_and_not_when_it_is_refused() -> None:
+def test_election_timer_resets_on_a_granted_vote_but_not_on_a_refused_one() -> None:
     """Only a candidate that may become the leader gets time to win (paper figure 2)."""
 
     def ticks_left(request: VoteRequest) -> int:
@@ -161,7 +161,7 @@ def test_timer_starts_again_when_a_vote_is_granted_and_not_when_it_is_refused() 
     assert granted == undisturbed + CONFIG.election_ticks_min - 1
 
 
-def test_timer_starts_again_on_appends_of_the_current_leader_only() -> None:
+def test_election_timer_resets_only_on_appends_from_the_current_leader() -> None:
     """A stale leader must not keep the others from an election (paper figure 2)."""
     core = server(term=2)
     for _ in range(CONFIG.election_ticks_max * 3):
@@ -188,7 +188,7 @@ def test_candidate_wins_with_the_votes_of_a_majority(size: int) -> None:
     assert (core.role, core.term) == (Role.LEADER, 1)
 
 
-def test_server_that_is_alone_leads_after_its_first_tick() -> None:
+def test_single_node_cluster_elects_itself_after_one_tick() -> None:
     """No other leader can be alive, so it need not wait. Its vote is synced all the same."""
     core = server(voters="a", log=log_of(3))
 
@@ -232,7 +232,7 @@ def test_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
     assert (core.role, core.leader_id, core.log.last_index) == (Role.FOLLOWER, "c", 1)
 
 
-def test_second_leader_in_one_term_is_not_believed() -> None:
+def test_append_from_a_second_leader_in_the_same_term_is_rejected() -> None:
     """A majority has elected the first one, and votes only once (paper figure 3)."""
     follower, leader = server(), lead()
     follower.step(append(1, sender="b"))
@@ -245,7 +245,7 @@ def test_second_leader_in_one_term_is_not_believed() -> None:
     assert leader.role is Role.LEADER
 
 
-def test_answer_to_what_was_not_sent_moves_nothing() -> None:
+def test_leader_rejects_an_acknowledgement_of_something_it_never_sent() -> None:
     """Neither the commit index nor a read may rest on it."""
     core = lead()
     core.propose([b"x"])
@@ -277,7 +277,7 @@ def test_entry_is_committed_once_a_majority_holds_it(size: int) -> None:
     assert core.log.commit_index == index
 
 
-def test_committed_entries_are_given_in_order_and_once_they_are_known() -> None:
+def test_only_committed_entries_are_handed_to_the_state_machine() -> None:
     """Entries after the commit index must not be applied (paper figure 2)."""
     core = server()
     answer(core, append(1, *log_of(1, 1, 1), commit=2))
@@ -289,7 +289,7 @@ def test_committed_entries_are_given_in_order_and_once_they_are_known() -> None:
         core.applied_to(3)
 
 
-def test_nothing_is_given_to_apply_after_a_restart_until_a_leader_commits() -> None:
+def test_restarted_server_applies_nothing_until_it_learns_the_commit_index() -> None:
     """The commit index is volatile. An entry that is only on disk may still be replaced.
 
     Source: paper figure 2 (state).
@@ -303,7 +303,7 @@ def test_nothing_is_given_to_apply_after_a_restart_until_a_leader_commits() -> N
     assert core.entries_to_apply(1, 1 << 20) is None  # committed, but to be read from disk
 
 
-def test_follower_refuses_what_only_a_leader_can_do() -> None:
+def test_follower_refuses_leader_only_operations_and_names_the_leader() -> None:
     """The error names the leader, as soon as the follower knows it."""
     core = server()
     for request in (
@@ -332,7 +332,7 @@ def test_follower_refuses_what_only_a_leader_can_do() -> None:
         ((3, 1), (2, 1)),
     ],
 )
-def test_follower_without_the_previous_entry_refuses_and_says_where_it_may_agree(
+def test_follower_rejects_a_mismatching_append_with_a_conflict_hint(
     prev: tuple[int, int], hint: tuple[int, int]
 ) -> None:
     """This is the consistency check. The hint lets the leader skip whole terms."""
@@ -345,7 +345,7 @@ def test_follower_without_the_previous_entry_refuses_and_says_where_it_may_agree
     assert core.log.last_index == 5
 
 
-def test_conflicting_entries_are_replaced_with_all_that_follow() -> None:
+def test_follower_truncates_its_log_from_the_first_conflicting_entry() -> None:
     """The leader's log is right. Source: paper 5.3, figure 2 (AppendEntries, receiver 3 and 4)."""
     core = server(log=log_of(1, 1, 2, 2))
     new = Entry(3, 4, EntryKind.COMMAND, b"new")
@@ -366,7 +366,7 @@ def test_conflicting_entries_are_replaced_with_all_that_follow() -> None:
         ((4, 1), 0, 0, 1),  # never lower
     ],
 )
-def test_follower_commits_no_further_than_the_message_verified(
+def test_follower_commits_no_further_than_the_last_entry_the_append_matched(
     after: tuple[int, int], entries: int, leader_commit: int, expected: int
 ) -> None:
     """To min(leaderCommit, index of last new entry), and never back (paper figure 2)."""
@@ -404,7 +404,7 @@ def test_match_index_never_goes_back() -> None:
     assert core.leadership.progress["b"].next_index == index + 1
 
 
-def test_stale_refusal_does_not_move_a_follower_back() -> None:
+def test_stale_append_rejection_does_not_lower_next_index() -> None:
     """It was sent before the follower acknowledged the entries that it refused."""
     core = lead()
     match_index = core.leadership.progress["b"].match_index
@@ -415,7 +415,7 @@ def test_stale_refusal_does_not_move_a_follower_back() -> None:
     assert appends(core, "b") == []
 
 
-def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more() -> None:
+def test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries() -> None:
     """It has lost entries: an old copy of its directory was put back, or its disk lied.
 
     Its vote may have elected a leader without committed entries already. And entries were committed
@@ -450,7 +450,7 @@ def test_reply_of_a_non_member_is_ignored() -> None:
     assert "z" not in core.leadership.progress
 
 
-def test_refused_leader_backs_up_by_terms_not_by_entries() -> None:
+def test_leader_backtracks_by_whole_terms_after_a_rejected_append() -> None:
     """Hundreds of different entries in two terms take only a few messages (paper 5.3)."""
     leader = elect(server("a", log=log_of(*[1] * 3, *[4] * 300)))
     follower = server("b", log=log_of(*[1] * 3, *[2] * 200, *[3] * 200))
@@ -476,7 +476,7 @@ FIGURE_7 = {
 
 
 @pytest.mark.parametrize("case", FIGURE_7)
-def test_leader_brings_every_follower_of_figure_7_to_its_own_log(case: str) -> None:
+def test_leader_repairs_every_follower_log_of_raft_paper_figure_7(case: str) -> None:
     """Whether entries are missing, extra, or both: in the end the logs are equal.
 
     Source: paper figure 7.
@@ -511,7 +511,7 @@ def test_vote_is_denied_to_a_log_that_is_less_up_to_date(
     assert core.term == 4
 
 
-def test_leader_commits_only_entries_of_its_own_term_by_counting() -> None:
+def test_leader_does_not_commit_entries_of_older_terms_by_counting_replicas() -> None:
     """An old entry may still be replaced, even on a majority.
 
     An entry of the own term commits it too.
@@ -527,7 +527,7 @@ def test_leader_commits_only_entries_of_its_own_term_by_counting() -> None:
     assert core.log.commit_index == 3
 
 
-def test_settings_that_cannot_elect_are_refused() -> None:
+def test_heartbeat_interval_must_be_shorter_than_the_election_timeout() -> None:
     """Heartbeats must come more often than election timeouts (paper 5.6)."""
     with pytest.raises(ValueError, match="heartbeat"):
         RaftConfig(heartbeat_ticks=10, election_ticks_min=10, election_ticks_max=20)

@@ -18,7 +18,7 @@ def sends(core: RaftCore, data: bytes = b"x", *, is_late: bool = True) -> list[i
     return [entry.index for entry in due.entries] if isinstance(due, AppendEntries) else []
 
 
-def test_entries_wait_for_the_last_answer_until_it_is_late() -> None:
+def test_leader_pipelines_appends_only_when_the_previous_reply_is_late() -> None:
     core = lead()
 
     assert sends(core, is_late=False) == [2]
@@ -32,7 +32,7 @@ def test_entries_wait_for_the_last_answer_until_it_is_late() -> None:
 @pytest.mark.parametrize(
     ("limit", "value"), [("PIPELINED_MESSAGES_MAX", 3), ("PIPELINED_BYTES_MAX", 2500)]
 )
-def test_pipeline_when_full_then_each_answer_makes_room(
+def test_full_append_pipeline_resumes_when_the_follower_acknowledges(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The follower keeps in memory what its disk has not taken."""
@@ -44,7 +44,7 @@ def test_pipeline_when_full_then_each_answer_makes_room(
     assert [sends(core, data) for _ in range(2)] == [[5, 6], []]
 
 
-def test_pipeline_when_an_append_was_lost_then_starts_again_with_its_full_room(
+def test_append_pipeline_restarts_with_a_full_window_after_a_lost_append(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leadership, "PIPELINED_BYTES_MAX", 2500)

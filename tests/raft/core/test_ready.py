@@ -35,7 +35,7 @@ from tests.raft.support.raft_servers import (
 # ---- Durability (paper figure 2, thesis 10.2.1) ------------------------------------------------
 
 
-def test_candidate_asks_for_votes_together_with_its_own_on_disk() -> None:
+def test_candidate_persists_its_own_vote_before_sending_vote_requests() -> None:
     """No message of a term leaves before the term is durable (paper figure 2)."""
     core = server()
     time_out(core)
@@ -48,7 +48,7 @@ def test_candidate_asks_for_votes_together_with_its_own_on_disk() -> None:
     assert [type(message) for message in ready.messages] == [VoteRequest, VoteRequest]
 
 
-def test_leader_counts_its_own_copy_only_when_it_is_on_disk() -> None:
+def test_leader_counts_itself_toward_a_commit_only_once_the_entry_is_on_disk() -> None:
     """It may send an entry before it has written it. The others may even commit it first."""
     core = lead()
     index = core.propose([b"x"])
@@ -63,7 +63,7 @@ def test_leader_counts_its_own_copy_only_when_it_is_on_disk() -> None:
     assert core.log.commit_index == index
 
 
-def test_leader_alone_commits_when_its_disk_has_the_entry() -> None:
+def test_single_node_leader_commits_only_once_the_entry_is_on_disk() -> None:
     """A cluster of one acknowledges nothing that a crash could take back."""
     core = elect(server(voters="a"))
     index = core.propose([b"x"])
@@ -76,7 +76,7 @@ def test_leader_alone_commits_when_its_disk_has_the_entry() -> None:
     assert core.log.commit_index == index
 
 
-def test_follower_acknowledges_with_the_entries_on_disk() -> None:
+def test_follower_persists_entries_before_acknowledging_them() -> None:
     """The reply leaves in the same Ready that writes what it claims (paper figure 2)."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
@@ -105,7 +105,7 @@ def test_repeated_append_is_acknowledged_only_after_the_first_is_written() -> No
     assert reply.match_index == 1
 
 
-def test_write_that_ends_after_its_entries_were_replaced_commits_nothing() -> None:
+def test_disk_write_of_replaced_entries_does_not_mark_the_new_ones_durable() -> None:
     """A slow disk's report about an old entry says nothing about the new one."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
@@ -121,7 +121,7 @@ def test_write_that_ends_after_its_entries_were_replaced_commits_nothing() -> No
     assert ready.entries == (Entry(2, 2, EntryKind.NOOP, b""),)
 
 
-def test_committed_entry_that_replaces_one_on_disk_is_not_read_from_there() -> None:
+def test_committed_entry_is_applied_from_memory_while_the_disk_holds_a_stale_one() -> None:
     """The others have committed it, but this server's disk still holds the old one.
 
     Source: paper figure 3 (state machine safety).
@@ -162,7 +162,7 @@ def test_append_is_contiguous_and_bounded_in_bytes(window: int) -> None:
     assert batches == [[2, 3, 4, 5], [6, 7, 8, 9]]
 
 
-def test_follower_is_sent_no_more_than_a_window_ahead_of_its_answers(window: int) -> None:
+def test_appends_in_flight_to_a_follower_are_limited_by_a_window(window: int) -> None:
     """A slow follower must not cost unlimited memory. Its answer opens the window again.
 
     Source: thesis 10.2.1.
@@ -177,7 +177,7 @@ def test_follower_is_sent_no_more_than_a_window_ahead_of_its_answers(window: int
     assert len(appends(core, "b")) == 3
 
 
-def test_new_commit_index_may_wait_for_entries() -> None:
+def test_new_commit_index_can_be_piggybacked_on_the_next_entries() -> None:
     """While writes flow, a message of its own would cost more than it tells.
 
     Source: the commit index of an append, paper figure 2; docs/adr/0018.
@@ -234,7 +234,7 @@ def test_lost_appends_are_sent_again_after_a_refused_heartbeat() -> None:
     assert follower.log.last_index == core.log.last_index
 
 
-def test_new_connection_sends_again_what_was_in_flight_on_the_old_one() -> None:
+def test_leader_resends_in_flight_entries_after_a_reconnect() -> None:
     """Messages on a broken connection are lost, so there is no point in waiting for answers.
 
     Source: paper 5.3 (the leader retries).
@@ -250,7 +250,7 @@ def test_new_connection_sends_again_what_was_in_flight_on_the_old_one() -> None:
     assert again.entries == lost[0].entries
 
 
-def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
+def test_leader_reads_entries_evicted_from_memory_from_disk_for_a_lagging_follower() -> None:
     """The core says which ones. If they are no longer needed when they come, it drops them.
 
     Source: thesis 10.2.1.
@@ -276,7 +276,7 @@ def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
     assert core.leadership.append_from_disk_entries("b", entries[:2]) is None  # one probe at a time
 
 
-def test_proposals_wait_when_too_much_is_uncommitted() -> None:
+def test_leader_refuses_proposals_while_too_many_bytes_are_uncommitted() -> None:
     """Without a majority, the leader's memory would grow for ever. A commit frees space."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
@@ -289,7 +289,7 @@ def test_proposals_wait_when_too_much_is_uncommitted() -> None:
     assert core.propose([b"x"]) == core.log.last_index
 
 
-def test_proposals_of_an_earlier_leadership_are_nobody_s_burden() -> None:
+def test_uncommitted_bytes_limit_ignores_proposals_of_an_earlier_term() -> None:
     """They may have been replaced, and then no commit would ever take them off the sum."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
@@ -318,7 +318,7 @@ def test_follower_that_applies_nothing_does_not_keep_the_whole_log_in_memory() -
 # ---- Long messages -----------------------------------------------------------------------------
 
 
-def test_part_of_a_message_is_a_sign_of_life_of_the_leader_alone() -> None:
+def test_partial_message_resets_the_election_timer_only_if_it_is_from_the_leader() -> None:
     """On a slow link a single message may take longer than an election timeout."""
     core = server()
     core.step(append(1))
@@ -334,7 +334,7 @@ def test_part_of_a_message_is_a_sign_of_life_of_the_leader_alone() -> None:
     assert core.role is Role.PRE_CANDIDATE
 
 
-def test_part_of_a_message_is_a_sign_of_life_of_a_follower() -> None:
+def test_partial_message_from_a_follower_counts_for_check_quorum() -> None:
     """Its answers stand behind a long proposal. A leader that needs it for a majority must not step down."""
     core = lead()
 

@@ -63,7 +63,7 @@ class Leader:
         return "".join(sent)
 
 
-def test_follower_that_the_commit_did_not_need_gets_its_entries_in_one_append() -> None:
+def test_follower_not_needed_for_the_quorum_gets_its_entries_in_one_delayed_batch() -> None:
     leader = Leader()
 
     assert [leader.write() for _ in range(4)] == ["bc", "b", "b", "b"]
@@ -74,7 +74,7 @@ def test_follower_that_the_commit_did_not_need_gets_its_entries_in_one_append() 
     assert leader.now_s == pytest.approx(100 + STEP_S + DELAY_S)
 
 
-def test_follower_that_commits_need_gets_the_commit_index_once_in_a_delay() -> None:
+def test_quorum_follower_gets_a_new_commit_index_once_per_delay_interval() -> None:
     leader, commit_indexes = Leader(), []
 
     for _ in range(10):
@@ -85,7 +85,7 @@ def test_follower_that_commits_need_gets_the_commit_index_once_in_a_delay() -> N
     assert commit_indexes == [1] * 8 + [9] * 2
 
 
-def test_follower_whose_log_is_being_probed_gets_the_real_commit_index() -> None:
+def test_reconnected_follower_gets_the_current_commit_index_without_delay() -> None:
     """Otherwise a node that has just started would take itself for caught up."""
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
@@ -95,14 +95,14 @@ def test_follower_whose_log_is_being_probed_gets_the_real_commit_index() -> None
     assert leader.iterate()["c"].commit_index == leader.core.log.commit_index
 
 
-def test_of_five_voters_two_are_spares() -> None:
+def test_leader_of_five_voters_sends_at_once_only_to_the_two_fastest_followers() -> None:
     leader = Leader("abcde")
 
     assert [leader.write("edcb") for _ in range(2)] == ["bcde", "de"]
 
 
 @pytest.mark.parametrize(("fastest_first", "sent"), [("bc", "b"), ("cb", "bc")])
-def test_witness_may_be_a_spare_but_not_the_full_node_beside_it(
+def test_leader_may_delay_appends_to_a_witness_but_not_to_the_only_data_follower(
     fastest_first: str, sent: str
 ) -> None:
     leader = Leader(witness="c")
@@ -110,7 +110,7 @@ def test_witness_may_be_a_spare_but_not_the_full_node_beside_it(
     assert [leader.write(fastest_first) for _ in range(2)] == ["bc", sent]
 
 
-def test_spare_that_answers_first_changes_places_with_the_other() -> None:
+def test_delayed_follower_that_replies_first_becomes_the_preferred_follower() -> None:
     leader = Leader()
     leader.write("bc")
     leader.now_s += DELAY_S
@@ -118,7 +118,7 @@ def test_spare_that_answers_first_changes_places_with_the_other() -> None:
     assert [leader.write("cb") for _ in range(2)] == ["bc", "c"]
 
 
-def test_spare_gets_the_entries_when_the_commit_is_late() -> None:
+def test_delayed_follower_gets_the_entries_when_the_commit_is_late() -> None:
     leader = Leader()
     leader.write()
 
@@ -135,14 +135,16 @@ def test_spare_gets_the_entries_when_the_commit_is_late() -> None:
         pytest.param(0.012, 0.4, False, id="both"),
     ],
 )
-def test_slow_commits_keep_the_spares_only_if_work_explains_them(took_s, busy_share, has_spare):
+def test_slow_commits_end_delayed_replication_unless_cpu_load_explains_them(
+    took_s, busy_share, has_spare
+):
     leader = Leader()
     leader.busy_share = busy_share
 
     assert ("b" in [leader.write(took_s=took_s) for _ in range(6)]) is has_spare
 
 
-def test_nothing_is_held_back_while_commits_are_slow() -> None:
+def test_leader_sends_to_all_followers_at_once_while_commits_are_slow() -> None:
     """On slow disks, or far apart, the first answer of all is worth its messages."""
     leader = Leader()
 
@@ -160,7 +162,9 @@ def test_nothing_is_held_back_while_commits_are_slow() -> None:
     ],
     ids=["it subscribes", "another waits for all", "it reads", "it is to lead"],
 )
-def test_spare_gets_the_entries_at_once_when(make_wanted: Callable[[Leader], None]) -> None:
+def test_delayed_follower_gets_the_entries_at_once_when_someone_waits_for_them(
+    make_wanted: Callable[[Leader], None],
+) -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -169,7 +173,7 @@ def test_spare_gets_the_entries_at_once_when(make_wanted: Callable[[Leader], Non
     assert len(leader.iterate()["c"].entries) == 1
 
 
-def test_follower_whose_subscription_has_expired_becomes_a_spare_again() -> None:
+def test_appends_to_a_follower_are_delayed_again_when_its_commit_subscription_expires() -> None:
     leader = Leader()
     leader.subscribe("c")
 
@@ -179,7 +183,7 @@ def test_follower_whose_subscription_has_expired_becomes_a_spare_again() -> None
     assert [(leader.write(), leader.notified) for _ in range(2)] == [("b", "")] * 2
 
 
-def test_spare_answers_a_heartbeat_round_without_waiting_for_its_disk() -> None:
+def test_heartbeat_to_a_delayed_follower_carries_no_entries() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -189,7 +193,7 @@ def test_spare_answers_a_heartbeat_round_without_waiting_for_its_disk() -> None:
     assert (heartbeat.round, heartbeat.entries) == (leader.core.leadership.round, ())
 
 
-def test_spare_that_is_more_than_one_append_behind_does_not_wait() -> None:
+def test_follower_more_than_one_append_behind_gets_entries_without_delay() -> None:
     leader = Leader()
     leader.write()
     for _ in range(3):
@@ -201,7 +205,7 @@ def test_spare_that_is_more_than_one_append_behind_does_not_wait() -> None:
     assert "c" in leader.iterate()
 
 
-def test_commit_is_sent_at_once_where_it_is_awaited_and_later_elsewhere() -> None:
+def test_commit_index_goes_at_once_to_subscribed_followers_and_later_to_others() -> None:
     leader = Leader()
     leader.subscribe("c")
     leader.propose()
@@ -216,7 +220,7 @@ def test_commit_is_sent_at_once_where_it_is_awaited_and_later_elsewhere() -> Non
     assert leader.next_s == math.inf
 
 
-def test_awaited_commit_travels_with_entries_if_there_are_any() -> None:
+def test_awaited_commit_index_is_piggybacked_on_pending_entries() -> None:
     leader = Leader()
     leader.subscribe("b")
     leader.propose()
@@ -229,7 +233,7 @@ def test_awaited_commit_travels_with_entries_if_there_are_any() -> None:
     assert not leader.iterate()
 
 
-def test_follower_with_one_write_gets_its_commit_and_then_is_delayed_again() -> None:
+def test_follower_awaiting_one_commit_gets_only_that_commit_without_delay() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -238,7 +242,7 @@ def test_follower_with_one_write_gets_its_commit_and_then_is_delayed_again() -> 
     assert [(leader.write(), leader.notified) for _ in range(2)] == [("bc", "c"), ("b", "")]
 
 
-def test_awaited_entries_once_committed_do_not_wait_for_the_followers_disk() -> None:
+def test_subscribed_follower_gets_committed_entries_before_it_acknowledges_earlier_ones() -> None:
     leader = Leader()
     leader.subscribe("c")
     assert [leader.write("b") for _ in range(2)] == ["bc", "b"]
@@ -247,7 +251,7 @@ def test_awaited_entries_once_committed_do_not_wait_for_the_followers_disk() -> 
     assert leader.core.leadership.progress["c"].sent_commit == leader.core.log.last_index
 
 
-def test_nothing_is_pipelined_into_a_link_that_is_full() -> None:
+def test_leader_pipelines_no_appends_into_a_congested_link() -> None:
     leader = Leader()
     leader.subscribe("c")
     leader.write("b")
@@ -258,7 +262,9 @@ def test_nothing_is_pipelined_into_a_link_that_is_full() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_follower_learns_of_every_commit_by_the_timeouts_alone(seed: int) -> None:
+def test_every_follower_eventually_learns_every_commit_despite_delayed_replication(
+    seed: int,
+) -> None:
     """Whatever came before, the loop does not go to sleep while something is held back."""
     rng, voters = random.Random(seed), "abcde"[: 3 + seed % 3]
     leader, followers, known_commits, unanswered = Leader(voters), voters[1:], {}, []

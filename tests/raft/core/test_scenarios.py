@@ -388,7 +388,7 @@ def window(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario_gives_its_trace(path: Path) -> None:
+def test_raft_scenario_produces_its_expected_trace(path: Path) -> None:
     """Under each sentence stands exactly what happens, in order."""
     expected = path.read_text()
     happened = perform(expected)
@@ -398,7 +398,7 @@ def test_scenario_gives_its_trace(path: Path) -> None:
     assert happened == expected
 
 
-def test_scenario_language_refuses_a_sentence_it_does_not_know() -> None:
+def test_scenario_parser_rejects_an_unknown_sentence() -> None:
     """A typing error must not pass as a step."""
     with pytest.raises(ValueError, match="no sentence"):
         perform("servers a b c\na tmes out\n")

@@ -90,7 +90,7 @@ def ticks_until_campaign(core: RaftCore) -> int:
 # ---- The follower: chunks ----------------------------------------------------------------------
 
 
-def test_chunk_of_an_older_term_is_answered_with_the_newer_one() -> None:
+def test_snapshot_chunk_of_an_older_term_is_rejected_with_the_current_term() -> None:
     """A stale leader learns the new term, and nothing of its state is taken (paper figure 13)."""
     core = server(term=5)
     stale = chunk(4)
@@ -101,7 +101,7 @@ def test_chunk_of_an_older_term_is_answered_with_the_newer_one() -> None:
     assert flush(core) == []
 
 
-def test_every_chunk_is_a_sign_of_life_of_the_leader() -> None:
+def test_every_snapshot_chunk_resets_the_election_timer() -> None:
     """The receiver does not campaign, however long the transfer takes."""
     core = server()
     for _ in range(CONFIG.election_ticks_max * 3):
@@ -115,7 +115,7 @@ def test_every_chunk_is_a_sign_of_life_of_the_leader() -> None:
 # ---- The follower: restoring (paper figure 13) -------------------------------------------------
 
 
-def test_state_that_is_ahead_of_the_log_empties_it() -> None:
+def test_snapshot_ahead_of_the_log_empties_the_log() -> None:
     """The log goes on after the state, which is committed and applied (paper figure 13)."""
     core = restored(5, log=log_of(1, 1))
 
@@ -126,7 +126,7 @@ def test_state_that_is_ahead_of_the_log_empties_it() -> None:
     assert (reply.success, core.log.commit_index) == (True, 6)
 
 
-def test_log_that_agrees_with_the_state_keeps_what_follows_it() -> None:
+def test_log_that_matches_a_snapshot_keeps_its_later_entries() -> None:
     """This server has acknowledged those entries, so a leader may count on them.
 
     Source: paper figure 13 (receiver 6).
@@ -139,7 +139,7 @@ def test_log_that_agrees_with_the_state_keeps_what_follows_it() -> None:
     assert core.ready() is None  # nothing to write, above all no log to empty
 
 
-def test_log_that_differs_at_the_state_is_emptied() -> None:
+def test_log_that_conflicts_with_a_snapshot_is_emptied() -> None:
     """An entry there was never committed, so none after it was (paper figure 13)."""
     core = server(log=log_of(1, 1, 1, 1), term=2)
 
@@ -149,7 +149,7 @@ def test_log_that_differs_at_the_state_is_emptied() -> None:
     assert core.truncated_count == 1
 
 
-def test_snapshot_that_replaces_entries_that_the_server_had_led_is_reported() -> None:
+def test_former_leader_logs_a_rollback_when_a_snapshot_replaces_its_entries() -> None:
     """As a leader with asynchronous replication, it had answered OK for those entries.
 
     For any other server this is normal: it was behind.
@@ -165,7 +165,7 @@ def test_snapshot_that_replaces_entries_that_the_server_had_led_is_reported() ->
 
 
 @pytest.mark.parametrize("index", [1, 3])
-def test_state_that_is_no_news_changes_nothing(index: int) -> None:
+def test_snapshot_at_or_below_the_commit_index_is_ignored(index: int) -> None:
     """A server never goes back to before its commit index."""
     core = server()
     answer(core, append(1, *log_of(1, 1, 1, 1), commit=3))
@@ -176,7 +176,7 @@ def test_state_that_is_no_news_changes_nothing(index: int) -> None:
     assert core.ready() is None
 
 
-def test_ready_says_that_the_log_is_to_be_emptied_before_the_answer_leaves() -> None:
+def test_log_reset_is_persisted_before_the_snapshot_reply_is_sent() -> None:
     """First the state, then the log, then the answer that says so."""
     core = server(log=log_of(1))
     last = chunk()
@@ -195,7 +195,7 @@ def test_ready_says_that_the_log_is_to_be_emptied_before_the_answer_leaves() -> 
     assert core.ready() is None
 
 
-def test_write_of_the_old_log_that_ends_after_the_state_came_counts_for_nothing() -> None:
+def test_log_write_that_finishes_after_a_snapshot_install_is_ignored() -> None:
     """The disk was busy with entries that are gone. The log is emptied after that write."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
@@ -213,7 +213,7 @@ def test_write_of_the_old_log_that_ends_after_the_state_came_counts_for_nothing(
     assert ready.log_base == (5, 1)
 
 
-def test_membership_of_the_state_is_in_force_and_what_is_truncated_falls_back_to_it() -> None:
+def test_truncating_a_membership_entry_falls_back_to_the_snapshots_membership() -> None:
     """A state brings its membership along. Source: paper section 7 ("the latest configuration")."""
     core = server("z", "")
     core.restore(Snapshot(5, 1, membership("abz"), 3))
@@ -228,7 +228,7 @@ def test_membership_of_the_state_is_in_force_and_what_is_truncated_falls_back_to
     assert core.membership_at(5) == (3, membership("abz"))
 
 
-def test_membership_in_a_log_that_differs_from_the_state_goes_with_it() -> None:
+def test_conflicting_snapshot_discards_an_uncommitted_membership_change() -> None:
     """It was never committed. A server that still used it could take a minority for a majority."""
     change = Entry(4, 1, EntryKind.MEMBERSHIP, membership("abcd").encode())
     core = server(log=[*log_of(1, 1, 1), change], term=2)
@@ -240,7 +240,7 @@ def test_membership_in_a_log_that_differs_from_the_state_goes_with_it() -> None:
     assert core.membership_at(3) == (0, membership("abc"))
 
 
-def test_membership_in_the_kept_part_of_the_log_stays_in_force() -> None:
+def test_membership_entry_after_the_snapshot_index_stays_in_force() -> None:
     """The state's is the older one."""
     core = server()
     entry = Entry(3, 1, EntryKind.MEMBERSHIP, membership("abc", "d").encode())
@@ -252,7 +252,7 @@ def test_membership_in_the_kept_part_of_the_log_stays_in_force() -> None:
     assert core.membership_at(2) == (0, membership("abc"))
 
 
-def test_candidate_may_restore_a_state_that_arrived_before_its_timeout() -> None:
+def test_candidate_can_install_a_snapshot_and_still_win_the_election() -> None:
     """A state holds only committed entries, whatever has happened since it was sent."""
     core = server()
     time_out(core)
@@ -276,7 +276,7 @@ def test_candidate_may_restore_a_state_that_arrived_before_its_timeout() -> None
         ((1, 1, 1, 1), 4, (3, 2)),  # an entry was never committed
     ],
 )
-def test_server_whose_log_does_not_meet_its_state_starts_without_the_log(
+def test_restart_discards_a_log_that_does_not_connect_to_the_snapshot(
     log: tuple[int, ...], first_index: int, last: tuple[int, int]
 ) -> None:
     """It crashed after a state was installed and before the log was emptied (paper figure 13)."""
@@ -291,7 +291,7 @@ def test_server_whose_log_does_not_meet_its_state_starts_without_the_log(
     assert (core.log.last_index, core.log.last_term) == last
 
 
-def test_candidate_names_the_end_of_its_state_where_its_log_is_empty() -> None:
+def test_candidate_with_an_empty_log_campaigns_with_its_snapshots_index_and_term() -> None:
     """Otherwise nobody would vote for it (paper 5.4.1 and section 7)."""
     sent = time_out(restored(5, 3))
 
@@ -306,7 +306,7 @@ def test_candidate_names_the_end_of_its_state_where_its_log_is_empty() -> None:
         ((3, 1), 4, 7),  # across it
     ],
 )
-def test_append_from_before_the_state_is_taken_for_what_it_is(
+def test_append_that_overlaps_the_snapshot_adds_only_the_new_entries(
     after: tuple[int, int], count: int, match_index: int
 ) -> None:
     """Committed entries are the same in every leader's log, so only new ones are added.
@@ -325,7 +325,7 @@ def test_append_from_before_the_state_is_taken_for_what_it_is(
 # ---- The leader --------------------------------------------------------------------------------
 
 
-def test_leader_still_serves_a_follower_from_the_base_of_its_log() -> None:
+def test_leader_can_replicate_from_the_first_entry_of_its_compacted_log() -> None:
     """It still knows the term before its first entry (paper section 7)."""
     core = compacted_leader(first=4)
     core.leadership.progress["c"].match_index = 0
@@ -339,7 +339,7 @@ def test_leader_still_serves_a_follower_from_the_base_of_its_log() -> None:
 
 
 @pytest.mark.parametrize("hint", [(0, 0), (2, 1), (5, 0)])
-def test_follower_that_needs_what_is_gone_from_the_log_is_to_be_sent_the_state(
+def test_follower_that_needs_compacted_entries_is_sent_a_snapshot(
     hint: tuple[int, int],
 ) -> None:
     """The log begins after the entries that it needs, or after the place where the two could agree.
@@ -355,7 +355,7 @@ def test_follower_that_needs_what_is_gone_from_the_log_is_to_be_sent_the_state(
     assert isinstance(core.leadership.next_append_for_follower("c", send_commit=False), SnapshotDue)
 
 
-def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_state() -> None:
+def test_follower_overtaken_by_log_compaction_is_sent_a_snapshot() -> None:
     """It was slow, and the leader keeps only a part of the log (paper section 7)."""
     core = lead()
     index = core.propose([b"x", b"y"])
@@ -369,7 +369,7 @@ def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_stat
     assert core.leadership.next_append_for_follower("c") == SnapshotDue(index)
 
 
-def test_answers_to_chunks_keep_the_leader_in_office() -> None:
+def test_snapshot_chunk_replies_count_for_check_quorum() -> None:
     """A follower that is busy with a state is alive. Source: thesis 6.2 (check-quorum)."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -382,7 +382,7 @@ def test_answers_to_chunks_keep_the_leader_in_office() -> None:
     assert core.role is Role.LEADER
 
 
-def test_state_that_took_longer_than_the_log_lasts_is_followed_by_another() -> None:
+def test_follower_gets_a_second_snapshot_if_the_log_was_compacted_during_the_first() -> None:
     """The driver notices it by the second request, and should keep more of the log."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -393,7 +393,7 @@ def test_state_that_took_longer_than_the_log_lasts_is_followed_by_another() -> N
     assert core.leadership.next_append_for_follower("c") == SnapshotDue(5)
 
 
-def test_after_a_failed_transfer_the_follower_is_probed_again() -> None:
+def test_leader_probes_the_follower_again_after_a_failed_snapshot_transfer() -> None:
     """It may have another log by now, or none."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -407,7 +407,7 @@ def test_after_a_failed_transfer_the_follower_is_probed_again() -> None:
     assert (probe.prev_index, probe.entries) == (5, ())
 
 
-def test_transfer_of_an_earlier_leadership_ends_without_harm() -> None:
+def test_late_result_of_an_old_snapshot_transfer_does_not_set_a_follower_back() -> None:
     """Its success is still true. Its failure says nothing."""
     core = compacted_leader()
     core.leadership.snapshot_ended("z", 4)
@@ -419,7 +419,7 @@ def test_transfer_of_an_earlier_leadership_ends_without_harm() -> None:
     assert core.leadership.progress["c"].match_index == 5
 
 
-def test_log_that_becomes_shorter_does_not_interrupt_the_transfer() -> None:
+def test_log_compaction_does_not_interrupt_a_snapshot_transfer() -> None:
     """Otherwise a slow transfer would begin again and again, and never end."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -429,7 +429,7 @@ def test_log_that_becomes_shorter_does_not_interrupt_the_transfer() -> None:
     assert core.leadership.next_append_for_follower("c") is None
 
 
-def test_new_connection_and_late_refusal_do_not_interrupt_the_transfer() -> None:
+def test_reconnect_or_late_rejection_does_not_interrupt_a_snapshot_transfer() -> None:
     """The driver repeats the chunk. The core only repeats the heartbeat."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -445,7 +445,7 @@ def test_new_connection_and_late_refusal_do_not_interrupt_the_transfer() -> None
     assert core.leadership.progress["c"].state is ProgressState.SNAPSHOT
 
 
-def test_entries_read_from_disk_are_of_no_use_once_the_log_begins_after_them() -> None:
+def test_leader_sends_a_snapshot_if_entries_are_compacted_while_read_from_disk() -> None:
     """Reading took too long, and the log was dropped meanwhile.
 
     Now the follower needs the state.

@@ -87,7 +87,7 @@ def test_pre_vote_is_denied_to_a_log_that_is_less_up_to_date(
 
 
 @pytest.mark.parametrize("term", [3, 4])
-def test_pre_candidate_of_an_older_term_is_sent_the_newer_one(term: int) -> None:
+def test_pre_vote_of_an_older_term_is_rejected_with_the_current_term(term: int) -> None:
     """Without an answer it would ask for ever."""
     core = server(term=4)
 
@@ -100,7 +100,7 @@ def test_pre_candidate_of_an_older_term_is_sent_the_newer_one(term: int) -> None
     assert (asking.role, asking.term) == (Role.FOLLOWER, 4)
 
 
-def test_majority_of_refused_pre_votes_ends_the_attempt() -> None:
+def test_pre_candidate_refused_by_a_majority_becomes_a_follower_again() -> None:
     """The server tries again after the next timeout."""
     core = server(term=3)
     time_out(core)
@@ -128,7 +128,7 @@ def test_late_pre_vote_elects_no_one(role: Role) -> None:
     assert core.role is role
 
 
-def test_pre_vote_of_an_earlier_attempt_counts_for_its_own_term_only() -> None:
+def test_pre_vote_granted_for_an_earlier_term_is_not_counted() -> None:
     """The answer names the term of its question."""
     core = server(term=3)
     time_out(core)
@@ -152,7 +152,7 @@ def test_pre_candidate_may_still_vote() -> None:
 
 
 @pytest.mark.parametrize("is_pre_vote", [True, False])
-def test_vote_request_does_not_disturb_a_leader_that_is_heard(is_pre_vote: bool) -> None:
+def test_follower_ignores_vote_requests_while_it_hears_from_its_leader(is_pre_vote: bool) -> None:
     """Within the minimum timeout a server does not even take over the newer term, nor answer."""
     core = follower_of_b()
     request = VoteRequest("c", "a", 7, 5, 5, is_pre_vote)
@@ -175,7 +175,7 @@ def test_leader_is_not_disturbed_by_a_vote_request() -> None:
     assert (core.role, core.term) == (Role.LEADER, 1)
 
 
-def test_server_that_may_not_campaign_forgets_a_leader_that_is_silent() -> None:
+def test_server_that_may_not_campaign_still_votes_once_its_leader_is_silent() -> None:
     """It can't lead, but its vote is needed. So it must not stay loyal to a dead leader.
 
     Source: thesis 4.2.3 (stickiness ends with the minimum timeout).
@@ -197,7 +197,7 @@ def test_server_that_may_not_campaign_forgets_a_leader_that_is_silent() -> None:
 # ---- Check-quorum (thesis 6.2) -----------------------------------------------------------------
 
 
-def test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout() -> None:
+def test_leader_without_a_quorum_steps_down_within_the_minimum_election_timeout() -> None:
     """Clients must not wait for a leader that is cut off. It keeps its term and its vote."""
     core = lead()
 
@@ -243,7 +243,7 @@ def test_leader_stays_while_a_majority_of_the_voters_answers(
     assert (core.role is Role.LEADER) is is_majority
 
 
-def test_server_that_was_asked_to_step_down_neither_leads_nor_campaigns_again() -> None:
+def test_leader_that_steps_down_permanently_never_campaigns_again() -> None:
     """Its state machine can't be trusted to answer clients. Its log still helps the others."""
     core = lead()
 
@@ -306,7 +306,7 @@ def test_followers_campaign_one_after_the_other_soon_after_the_leaders_death() -
     ("voters", "candidates_last", "rank"),
     [("abc", (1, 1), 0), ("abc", (2, 1), 1), ("abcde", (1, 1), 1)],
 )
-def test_follower_takes_the_turn_of_a_candidate_that_cannot_win_without_its_vote(
+def test_follower_campaigns_earlier_when_the_candidate_before_it_cannot_win(
     voters: str, candidates_last: tuple[int, int], rank: int
 ) -> None:
     """A spare lacks the last entries under load, and must not delay the failover."""
@@ -320,9 +320,7 @@ def test_follower_takes_the_turn_of_a_candidate_that_cannot_win_without_its_vote
     assert 10 * rank + 2 <= pause <= 10 * rank + 5
 
 
-def test_pause_after_evidence_leaves_time_for_votes_grows_and_ends_with_the_normal_timeout() -> (
-    None
-):
+def test_campaigns_after_a_leader_crash_back_off_to_the_normal_election_timeout() -> None:
     """A vote may take long. After some attempts the evidence is worth no more than silence."""
     first = ticks_between_campaigns(follower_with_evidence("a"), DEAD_LEADER_ATTEMPTS_MAX + 2)
     second = ticks_between_campaigns(follower_with_evidence("c"), DEAD_LEADER_ATTEMPTS_MAX + 2)
@@ -336,7 +334,7 @@ def test_pause_after_evidence_leaves_time_for_votes_grows_and_ends_with_the_norm
         assert FAST.election_ticks_min <= pause <= FAST.election_ticks_max
 
 
-def test_pre_vote_is_granted_after_evidence_and_not_before() -> None:
+def test_follower_grants_a_pre_vote_at_once_only_if_it_knows_its_leader_died() -> None:
     """A server with evidence no longer protects the leader. All others still do (thesis 4.2.3)."""
     core = follower_with_evidence()
     assert replies(core, pre_vote(2)) == [VoteReply("a", "c", 2, True, True)]
@@ -350,7 +348,7 @@ def test_pre_vote_is_granted_after_evidence_and_not_before() -> None:
     assert without.leader_id == "b"
 
 
-def test_leader_takes_no_evidence_about_itself() -> None:
+def test_leader_ignores_a_report_of_its_own_death() -> None:
     """It knows that it lives."""
     core = lead()
 
@@ -359,7 +357,7 @@ def test_leader_takes_no_evidence_about_itself() -> None:
     assert (core.role, core.leader_id) == (Role.LEADER, "a")
 
 
-def test_false_evidence_costs_nothing_once_the_leader_is_heard_again() -> None:
+def test_heartbeat_cancels_a_false_report_of_the_leaders_death() -> None:
     """The follower goes back to the normal timeout.
 
     With the short one it would campaign between two heartbeats.
@@ -398,7 +396,7 @@ def test_majority_that_has_just_started_does_not_depose_a_leader_that_lives() ->
     assert (core.role, core.term, core.leader_id) == (Role.FOLLOWER, 1, "c")
 
 
-def test_refusal_of_one_voter_holds_a_server_up_only_until_it_asks_again() -> None:
+def test_pre_vote_refused_by_one_voter_at_startup_is_retried_soon() -> None:
     """A voter that was behind in terms, or knew a leader that has died since, may now agree."""
     core = started("abcd")
     for voter, granted in (("b", True), ("c", True), ("d", False)):
@@ -415,7 +413,7 @@ def test_refusal_of_one_voter_holds_a_server_up_only_until_it_asks_again() -> No
     assert (core.role, core.term) == (Role.CANDIDATE, 1)
 
 
-def test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts() -> None:
+def test_starting_server_retries_pre_votes_quickly_until_the_election_timeout() -> None:
     """Links come up one by one. A voter that is permanently down costs no more than the timeout."""
     core = server(config=FAST)
     pauses = []
@@ -431,7 +429,7 @@ def test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeo
     assert len(set(short)) > 1  # or two servers could collide each time
 
 
-def test_server_that_has_voted_after_a_start_waits_for_the_outcome() -> None:
+def test_starting_server_that_has_voted_waits_for_the_election_result() -> None:
     """To ask at once would end the campaign that it supports, or its own."""
     voter = server(config=FAST)
     voter.step(VoteRequest("b", "a", 1, 0, 0, False))
@@ -446,7 +444,7 @@ def test_server_that_has_voted_after_a_start_waits_for_the_outcome() -> None:
         assert FAST.vote_ticks < pause <= FAST.vote_ticks + 2 * FAST.startup_prevote_ticks
 
 
-def test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout() -> None:
+def test_starting_server_uses_the_normal_election_timeout_once_it_hears_a_leader() -> None:
     """From then on silence is silence."""
     core = started()
     core.step(heartbeat())
@@ -467,7 +465,7 @@ def test_server_that_led_and_stepped_down_waits_for_the_timeout() -> None:
     assert core.role is Role.FOLLOWER
 
 
-def test_server_that_has_no_vote_or_is_not_fit_to_lead_asks_nobody_after_its_start() -> None:
+def test_learner_or_unfit_server_sends_no_pre_votes_at_startup() -> None:
     """It could not lead."""
     learner = server("d", learners="d", config=FAST)
     unfit = server(config=FAST)
@@ -481,7 +479,7 @@ def test_server_that_has_no_vote_or_is_not_fit_to_lead_asks_nobody_after_its_sta
 # ---- Linearizable reads (thesis 6.4) -----------------------------------------------------------
 
 
-def test_read_waits_for_an_entry_of_the_own_term_to_be_committed() -> None:
+def test_read_waits_until_the_leader_commits_an_entry_of_its_term() -> None:
     """Step 1: before that the leader may not know the cluster's commit index."""
     core = elect(server(log=log_of(1), term=1))
     reads = Readers(core)
@@ -496,7 +494,7 @@ def test_read_waits_for_an_entry_of_the_own_term_to_be_committed() -> None:
     assert reads.take() == [(2, ["r"])]
 
 
-def test_read_waits_for_a_round_that_started_after_it_arrived() -> None:
+def test_read_waits_for_a_heartbeat_round_that_started_after_it_arrived() -> None:
     """Steps 2 and 3: an answer to an earlier round only proves that the server led before."""
     core = lead()
     tick(core, CONFIG.heartbeat_ticks)
@@ -513,7 +511,7 @@ def test_read_waits_for_a_round_that_started_after_it_arrived() -> None:
     assert reads.take() == [(1, ["r"])]
 
 
-def test_read_gives_the_commit_index_of_its_arrival() -> None:
+def test_read_index_is_the_commit_index_at_the_reads_arrival() -> None:
     """A read need not see later commits. The driver waits until the index is applied.
 
     Source: thesis 6.4 (steps 2, 4 and 5).
@@ -531,7 +529,7 @@ def test_read_gives_the_commit_index_of_its_arrival() -> None:
     assert reads.take() == []
 
 
-def test_reads_that_arrive_during_a_round_share_the_next_one() -> None:
+def test_reads_that_arrive_during_a_heartbeat_round_share_the_next_round() -> None:
     """One round answers many reads, but only those that arrived before it began (thesis 6.4)."""
     core = lead()
     reads = Readers(core)
@@ -561,7 +559,7 @@ def test_read_needs_the_answers_of_a_majority_of_the_voters(
     assert bool(reads.take()) is is_majority
 
 
-def test_refusal_of_a_delayed_append_answers_no_round_of_a_later_leadership() -> None:
+def test_rejection_of_an_append_from_an_old_term_confirms_no_read() -> None:
     """The answer is of the new term, but the append was of an old one."""
     follower = server("b", term=5)
     (refusal,) = replies(follower, AppendEntries("a", "b", 1, 7, 1, (), 7, 50))
@@ -576,7 +574,7 @@ def test_refusal_of_a_delayed_append_answers_no_round_of_a_later_leadership() ->
 
 
 @pytest.mark.parametrize("end", ["newer term", "check-quorum", "step_down"])
-def test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next(end: str) -> None:
+def test_reelected_leader_does_not_reuse_read_confirmations_of_its_earlier_term(end: str) -> None:
     """No read may rest on a round of before, not even if the same server leads again."""
     core = lead(server(log=log_of(1)))
     core.leadership.round_for_read()

@@ -76,13 +76,15 @@ def tick(core: RaftCore, *answering: str, times: int) -> list[Message]:
 
 
 @pytest.mark.parametrize(("last_index", "is_granted"), [(2, False), (3, True)])
-def test_witness_votes_only_for_a_log_as_good_as_its_own(last_index: int, is_granted: bool) -> None:
+def test_witness_votes_only_for_a_candidate_with_an_up_to_date_log(
+    last_index: int, is_granted: bool
+) -> None:
     request = VoteRequest("b", "w", 2, last_index, 1, pre_vote=False, transfer=False)
 
     assert replies(one_of_three("w"), request) == [VoteReply("w", "b", 2, is_granted, False)]
 
 
-def test_witness_that_leads_takes_no_write_no_read_and_no_change() -> None:
+def test_witness_leader_refuses_writes_reads_and_membership_changes() -> None:
     core = lead(one_of_three("w"))
 
     for call in (partial(core.propose, [b"x"]), core.read_index, partial(remove_member, core, "b")):
@@ -90,7 +92,7 @@ def test_witness_that_leads_takes_no_write_no_read_and_no_change() -> None:
             call()
 
 
-def test_witness_hands_over_as_soon_as_one_has_its_log() -> None:
+def test_witness_hands_over_leadership_as_soon_as_a_follower_catches_up() -> None:
     core = elect(one_of_three("w"))
     appends(core, "b")
     acknowledge(core, "b", index=3)
@@ -101,7 +103,7 @@ def test_witness_hands_over_as_soon_as_one_has_its_log() -> None:
     assert handed_to(flush(core)) == ["b"]
 
 
-def test_witness_hands_over_although_nothing_is_committed() -> None:
+def test_witness_hands_over_leadership_even_if_nothing_is_committed() -> None:
     """Of five voters two are gone, and one needs a state, which a witness can't send."""
     core = elect(server("w", "abcdw", witness="w"))
 
@@ -111,14 +113,14 @@ def test_witness_hands_over_although_nothing_is_committed() -> None:
     assert handed_to(flush(core)) == ["b"]
 
 
-def test_witness_asks_the_others_in_turn_if_none_takes_over() -> None:
+def test_witness_tries_each_follower_in_turn_until_one_takes_the_leadership() -> None:
     core = elect(one_of_three("w"))
     acknowledge(core, "a", "b")
 
     assert handed_to(tick(core, "a", "b", times=2 * CONFIG.vote_ticks)) == ["a", "b", "a"]
 
 
-def test_witness_hands_over_although_a_change_leaves_it_out() -> None:
+def test_witness_hands_over_leadership_even_while_it_is_being_removed() -> None:
     without = Entry(2, 1, EntryKind.MEMBERSHIP, MEMBERS.full.encode())
     core = elect(server("w", "abw", witness="w", log=[*log_of(1), without]))
     assert core.membership.witness_id is None
@@ -129,7 +131,7 @@ def test_witness_hands_over_although_a_change_leaves_it_out() -> None:
     assert handed_to(flush(core)) == ["b"]
 
 
-def test_witness_stands_after_the_others_when_the_leader_dies() -> None:
+def test_witness_campaigns_after_the_other_voters_when_the_leader_dies() -> None:
     """Its id comes first here."""
     ticks = {}
     for name in "ac":
@@ -141,7 +143,7 @@ def test_witness_stands_after_the_others_when_the_leader_dies() -> None:
     assert ticks["c"] < ticks["a"]
 
 
-def test_nobody_hands_over_to_a_witness() -> None:
+def test_leadership_is_never_transferred_to_a_witness() -> None:
     core = elect(one_of_three("a"))
     core.step(AppendReply("w", "a", core.term, True, 4, 0, disk_space=DiskSpace.PLENTY))
     core.step(AppendReply("b", "a", core.term, True, 0, 0, disk_space=DiskSpace.PLENTY))
@@ -153,7 +155,7 @@ def test_nobody_hands_over_to_a_witness() -> None:
             core.transfer_leadership_to(target)
 
 
-def test_nobody_names_a_witness_as_the_leader() -> None:
+def test_clients_are_never_redirected_to_a_witness_leader() -> None:
     follower, witness = one_of_three("a"), lead(one_of_three("w"))
     answer(follower, append(2, after=(3, 1), heartbeat=1, sender="w"))
 
@@ -182,7 +184,7 @@ def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
     assert applier.applied_index == core.log.last_index
 
 
-def test_witness_never_sets_the_time(tmp_path: Path) -> None:
+def test_witness_never_sets_the_cluster_time(tmp_path: Path) -> None:
     """It has not applied how far Unix time is ahead: by its guess, keys would expire too early."""
     clock = ClusterClock("w", 0, 0)
 
@@ -191,7 +193,7 @@ def test_witness_never_sets_the_time(tmp_path: Path) -> None:
     assert not clock.is_synchronized
 
 
-def test_leader_does_not_guess_the_time_by_the_clock_of_the_witness(tmp_path: Path) -> None:
+def test_leader_ignores_the_witness_clock_when_estimating_cluster_time(tmp_path: Path) -> None:
     """After a power cut it may be far behind: expired keys would come back."""
     clock = ClusterClock("a", 0, 0, steady=lambda: 0.0, wall=lambda: 9000)
     clock.on_report(ClockReport("w", "a", 1, 0, 1000, False))
@@ -215,7 +217,7 @@ def with_stranded_follower() -> RaftCore:
     return core
 
 
-def test_witness_sends_no_state_and_says_which_node_to_start() -> None:
+def test_witness_that_cannot_send_a_snapshot_reports_which_node_to_start() -> None:
     core = with_stranded_follower()
 
     assert core.leadership.next_append_for_follower("b") is None
@@ -225,7 +227,7 @@ def test_witness_sends_no_state_and_says_which_node_to_start() -> None:
     )
 
 
-def test_stranded_follower_says_so_too() -> None:
+def test_follower_behind_the_witness_log_reports_which_node_to_start() -> None:
     core = one_of_three("a", entries=2)
 
     answer(core, append(2, after=(5, 1), heartbeat=1, sender="w"))
@@ -233,7 +235,7 @@ def test_stranded_follower_says_so_too() -> None:
     assert outage_reason(core, {"b": REFUSED}, 0).endswith("in its log: start b")
 
 
-def test_stranded_follower_when_it_installs_a_state_after_all_then_gets_the_rest() -> None:
+def test_follower_behind_the_witness_log_gets_entries_after_a_late_snapshot_install() -> None:
     """The last leader had sent all of that state before it died."""
     core = with_stranded_follower()
     for _ in range(CONFIG.heartbeat_ticks):
@@ -246,7 +248,7 @@ def test_stranded_follower_when_it_installs_a_state_after_all_then_gets_the_rest
     assert [entry.index for entry in appends(core, "b")[0].entries] == [6, 7, 8, 9]
 
 
-def test_witness_drops_its_log_only_while_a_full_server_leads() -> None:
+def test_witness_compacts_its_log_only_while_a_data_node_leads() -> None:
     core = one_of_three("w")
     alone = core.may_compact_log
     core.step(append(1, after=(3, 1), sender="a"))
@@ -256,7 +258,7 @@ def test_witness_drops_its_log_only_while_a_full_server_leads() -> None:
     assert one_of_three("a").may_compact_log
 
 
-def test_witness_takes_no_whole_state_into_its_memory(tmp_path: Path) -> None:
+def test_witness_refuses_a_snapshot_that_contains_data(tmp_path: Path) -> None:
     writer = WitnessMachine(tmp_path).receive_snapshot()
 
     with pytest.raises(OSError, match="takes no state"):
@@ -264,7 +266,7 @@ def test_witness_takes_no_whole_state_into_its_memory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_witness", [False, True])
-def test_directory_when_opened_in_the_other_role_then_is_refused_and_stays(
+def test_data_directory_cannot_switch_between_witness_and_data_node(
     tmp_path: Path, is_witness: bool
 ) -> None:
     identity = Identity("c", "m", "node3")
@@ -285,18 +287,18 @@ def test_directory_when_opened_in_the_other_role_then_is_refused_and_stays(
 # ---- The members ----
 
 
-def test_cluster_has_one_witness_at_most_and_a_voter_with_data() -> None:
+def test_membership_allows_at_most_one_witness_and_needs_a_voter_with_data() -> None:
     assert "only one" in MEMBERS.reason_not_to_add(member("v", witness=True)._replace(port=1))
     assert "has the data" in MEMBERS.without_member("b").reason_not_to_remove("a")
     assert MEMBERS.without_member("b").reason_not_to_remove("w") == ""
 
 
-def test_membership_without_a_witness_has_the_bytes_that_older_versions_read() -> None:
+def test_membership_without_a_witness_is_encoded_in_the_older_format() -> None:
     assert b"witness" not in MEMBERS.full.encode()
     assert Membership.decode(MEMBERS.encode()) == MEMBERS
 
 
-def test_last_voter_that_has_all_data_does_not_leave() -> None:
+def test_last_voter_with_all_the_data_cannot_be_removed() -> None:
     core = elect(one_of_three("a"))
     acknowledge(core, "w")
     acknowledge(core, "b", index=1)  # far behind, but alive
@@ -308,7 +310,7 @@ def test_last_voter_that_has_all_data_does_not_leave() -> None:
     remove_member(core, "a")
 
 
-def test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state() -> None:
+def test_witness_cluster_tolerates_no_failure_while_the_follower_needs_a_snapshot() -> None:
     core = lead(one_of_three("a"))
     assert core.failures_tolerated == 1
 
@@ -317,7 +319,7 @@ def test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state() -> N
     assert core.failures_tolerated == 0
 
 
-def test_no_failure_is_tolerated_while_the_other_full_voter_is_far_behind() -> None:
+def test_witness_cluster_tolerates_no_failure_while_the_follower_is_far_behind() -> None:
     """The witness may have dropped what it lacks."""
     core = elect(one_of_three("a"))
     for _ in range(2 * CONFIG.election_ticks_min):
@@ -331,7 +333,7 @@ def test_no_failure_is_tolerated_while_the_other_full_voter_is_far_behind() -> N
     assert core.failures_tolerated == 1
 
 
-def test_two_full_states_that_differ_then_the_leader_stops() -> None:
+def test_leader_halts_when_the_two_data_nodes_of_a_witness_cluster_diverge() -> None:
     """The witness never answers, so nobody can wait for it to decide."""
     hash_check = HashCheck("a")
     hash_check.start_check(1, "bw", 7, 111)

@@ -13,7 +13,7 @@ from tests.raft.support.raft_servers import acknowledge, append, elect, flush, l
 from tests.raft.support.trio import ENDLESS, Trio
 
 
-def test_commit_index_of_a_new_leader_counts_once_an_entry_of_its_term_is_committed() -> None:
+def test_new_leader_trusts_its_commit_index_only_after_a_commit_in_its_term() -> None:
     """Source: paper 8."""
     core = elect(server())
     assert cluster_commit_index(core) == 0
@@ -36,7 +36,7 @@ def test_follower_does_not_trust_the_commit_index_of_a_new_leader() -> None:
 
 
 @pytest.mark.proof
-def test_node_when_it_never_has_applied_the_newest_entry_then_it_still_catches_up(
+def test_node_counts_as_caught_up_even_while_it_applies_the_newest_entry(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So it is under load, and for a state machine that asks while it applies an entry."""
@@ -72,18 +72,18 @@ def read_wait_s(backlog_count: int, commits_per_s: int, applies_per_s: int) -> f
 
 @pytest.mark.parametrize("commits_per_s", [0, 500, 4000, 4600])
 @pytest.mark.parametrize("backlog_count", [0, 10, 19_000, 100_000])
-def test_backlog_counts_as_applied_only_when_a_read_would_be_prompt(
+def test_node_counts_as_caught_up_only_when_its_backlog_would_barely_delay_a_read(
     backlog_count: int, commits_per_s: int
 ) -> None:
     assert read_wait_s(backlog_count, commits_per_s, 5000) <= PROMPT_ROUND_S
 
 
-def test_backlog_when_the_load_keeps_it_from_shrinking_then_it_ends_all_the_same() -> None:
+def test_node_eventually_counts_as_caught_up_if_load_keeps_its_backlog_constant() -> None:
     """Otherwise a rolling restart of a saturated cluster would never go on."""
     assert read_wait_s(10_000, 5000, 5000) == pytest.approx(2, abs=0.01)
 
 
-def test_backlog_when_one_round_is_slow_by_chance_then_it_goes_on() -> None:
+def test_one_slow_catch_up_round_does_not_make_a_node_count_as_caught_up() -> None:
     backlog = Backlog()
 
     for round_number, now_s in enumerate((0.0, 4.0, 9.0, 11.0)):
@@ -92,7 +92,7 @@ def test_backlog_when_one_round_is_slow_by_chance_then_it_goes_on() -> None:
     assert not backlog.is_applied
 
 
-def test_backlog_waits_for_the_clusters_commit_index() -> None:
+def test_node_is_not_caught_up_until_it_knows_the_clusters_commit_index() -> None:
     backlog = Backlog()
 
     backlog.update(0, 100, 0.0)

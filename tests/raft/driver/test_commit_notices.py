@@ -39,7 +39,7 @@ def write_and_await(leader: Server, *followers: Server) -> None:
         leader.trio.await_applied(leader.set("k", value), followers)
 
 
-def test_read_on_any_follower_gets_the_commit_of_another_nodes_write(trio: Trio) -> None:
+def test_follower_read_sees_a_write_at_the_leader_without_waiting_for_a_timer(trio: Trio) -> None:
     leader = trio.leader()
 
     for number, follower in enumerate(2 * trio.others(leader)):
@@ -49,7 +49,7 @@ def test_read_on_any_follower_gets_the_commit_of_another_nodes_write(trio: Trio)
         assert follower.holds("k") == b"%d" % number
 
 
-def test_follower_that_expects_commits_gets_them_from_this_leader_and_the_next(trio: Trio) -> None:
+def test_commit_subscription_survives_a_leader_change(trio: Trio) -> None:
     leader = trio.leader()
     waiting, other = trio.others(leader)
 
@@ -58,7 +58,7 @@ def test_follower_that_expects_commits_gets_them_from_this_leader_and_the_next(t
     write_and_await(trio.elect(other), waiting)
 
 
-def test_follower_that_waits_for_all_has_every_follower_served(trio: Trio) -> None:
+def test_one_follower_can_request_prompt_replication_to_all_followers(trio: Trio) -> None:
     leader = trio.leader()
 
     trio.others(leader)[0].node.replicate_promptly()
@@ -66,7 +66,7 @@ def test_follower_that_waits_for_all_has_every_follower_served(trio: Trio) -> No
     write_and_await(leader, *trio.others(leader))
 
 
-def test_request_of_an_older_follower_stands_for_its_subscription(trio: Trio) -> None:
+def test_read_by_an_older_version_follower_subscribes_it_to_commits(trio: Trio) -> None:
     leader = trio.leader()
     older = trio.others(leader)[0]
     member_id, links = older.member.member_id, leader.driver.links

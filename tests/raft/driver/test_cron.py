@@ -41,7 +41,7 @@ def due() -> Iterator[Sequence[bytes]]:
     yield [b"c"]
 
 
-def test_batch_is_proposed_when_the_one_before_it_has_been_applied(leader: Any) -> None:
+def test_cron_proposes_the_next_batch_only_after_the_previous_one_is_applied(leader: Any) -> None:
     cron = Cron(leader, due)
 
     waits_s = [cron(), cron()]
@@ -55,7 +55,7 @@ def test_batch_is_proposed_when_the_one_before_it_has_been_applied(leader: Any) 
     assert cron() == INTERVAL_S, "nothing is left"
 
 
-def test_batch_that_was_lost_with_its_term_then_the_next_leader_starts_over(leader: Any) -> None:
+def test_cron_starts_over_when_its_batch_is_lost_in_a_leader_change(leader: Any) -> None:
     """Its log may never be as long again."""
     cron = Cron(leader, due)
     cron()
@@ -69,7 +69,7 @@ def test_batch_that_was_lost_with_its_term_then_the_next_leader_starts_over(lead
     assert leader.log == [b"a", b"b"]
 
 
-def test_leader_that_lost_its_majority_then_polls_less_often_again(leader: Any) -> None:
+def test_cron_returns_to_its_normal_interval_after_the_leader_steps_down(leader: Any) -> None:
     """It may stay in its term for days."""
     cron = Cron(leader, due)
     cron()

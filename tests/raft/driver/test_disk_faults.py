@@ -28,7 +28,7 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 pytestmark = pytest.mark.proof
 
 
-def test_disk_when_full_then_writes_are_refused_and_reads_go_on(
+def test_node_with_a_full_disk_refuses_writes_but_serves_reads(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A definite refusal before it is quite full, so that what was accepted still fits."""
@@ -45,7 +45,7 @@ def test_disk_when_full_then_writes_are_refused_and_reads_go_on(
     assert not leader.status.trouble
 
 
-def test_disk_when_only_the_leaders_is_full_then_one_with_free_space_takes_over(
+def test_leader_with_a_full_disk_hands_over_to_a_node_with_free_space(
     make_trio: Callable[..., Trio],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -77,7 +77,7 @@ def test_disk_when_only_the_leaders_is_full_then_one_with_free_space_takes_over(
     assert "disk space is available again: writes are accepted" in caplog.text
 
 
-def test_disks_when_a_majority_is_full_then_writes_are_refused_though_the_leader_has_space(
+def test_leader_refuses_writes_when_a_majority_of_disks_is_full(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else both secondaries would run into the end of theirs, and nothing would be served."""
@@ -97,7 +97,7 @@ def test_disks_when_a_majority_is_full_then_writes_are_refused_though_the_leader
     assert not leader.status.trouble
 
 
-def test_disk_when_a_secondarys_is_full_then_it_names_the_primary_to_who_writes(
+def test_follower_with_a_full_disk_still_redirects_writes_to_the_leader(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its own disk is irrelevant to a write that the leader does: a refusal would be no redirect."""
@@ -114,7 +114,7 @@ def test_disk_when_a_secondarys_is_full_then_it_names_the_primary_to_who_writes(
     leader.set("k", "v")
 
 
-def test_disk_when_it_takes_nothing_then_the_node_waits_and_goes_on_by_itself(
+def test_follower_resumes_writing_its_log_when_its_read_only_disk_recovers(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Full at once, or read-only: the others go on, and there is nothing to be started again."""
@@ -138,7 +138,7 @@ def test_disk_when_it_takes_nothing_then_the_node_waits_and_goes_on_by_itself(
     assert not victim.status.trouble
 
 
-def test_disk_when_a_lone_node_s_hangs_then_reads_go_on(
+def test_single_node_serves_reads_while_its_log_write_is_stuck(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody else could lead; and what is read is in memory."""
@@ -161,7 +161,7 @@ def test_disk_when_a_lone_node_s_hangs_then_reads_go_on(
     assert server.get("k") == b"w"
 
 
-def test_state_of_a_later_term_when_it_takes_the_place_of_the_log_then_the_term_is_saved_first(
+def test_term_is_persisted_before_a_snapshot_of_that_term_resets_the_log(
     make_trio: Callable[..., Trio],
 ) -> None:
     """A log can't begin in a term that it has not heard of.
@@ -207,7 +207,7 @@ def hang(
     return hangs, answers
 
 
-def test_disk_when_the_primarys_hangs_then_another_leads(
+def test_leader_with_a_hung_disk_is_replaced(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though its heartbeats still flow; when its disk answers again it follows."""
@@ -228,7 +228,7 @@ def test_disk_when_the_primarys_hangs_then_another_leads(
     assert old.status.role is Role.FOLLOWER
 
 
-def test_follower_when_its_own_disk_hangs_then_it_does_not_doubt_its_leader(
+def test_follower_pauses_its_election_timer_while_its_own_disk_hangs(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Messages that the leader has sent meanwhile may lie unread in its socket."""
@@ -253,7 +253,7 @@ def test_follower_when_its_own_disk_hangs_then_it_does_not_doubt_its_leader(
     trio.await_applied(index)
 
 
-def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
+def test_follower_never_reads_unwritten_entries_from_disk_to_apply_them(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where others have committed what it has yet to write, its disk may hold something else."""
@@ -305,7 +305,7 @@ def _refuses_for_space(server: Server) -> bool:
     return False
 
 
-def test_applying_when_it_takes_long_then_the_threads_that_hear_peers_leave_it(
+def test_slow_or_large_commands_are_applied_off_the_network_thread(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is deaf meanwhile is taken for dead, or takes the others for that."""

@@ -43,7 +43,7 @@ def node() -> Node:
     return Node()
 
 
-def test_node_is_busy_by_its_share_of_a_core_in_the_last_window(node: Node) -> None:
+def test_node_reports_busy_when_its_recent_cpu_share_is_high(node: Node) -> None:
     """A starved process gets less, however much it has to do."""
     enough_s = BUSY_SHARE * LOAD_WINDOW_S
 
@@ -52,7 +52,7 @@ def test_node_is_busy_by_its_share_of_a_core_in_the_last_window(node: Node) -> N
     assert not node.after(LOAD_WINDOW_S, enough_s).is_busy
 
 
-def test_processor_time_is_read_once_in_a_window(node: Node) -> None:
+def test_health_probe_reads_cpu_time_once_per_load_window(node: Node) -> None:
     """The kernel adds it up over all threads, and an application may have thousands."""
     node.cpu_clock.reset_mock()
 
@@ -62,7 +62,7 @@ def test_processor_time_is_read_once_in_a_window(node: Node) -> None:
     assert node.cpu_clock.call_count == 1
 
 
-def test_node_is_busy_while_it_sends_much(node: Node) -> None:
+def test_node_reports_busy_while_its_outgoing_traffic_is_high(node: Node) -> None:
     """Its pings wait behind that, and so would those of the next leader."""
     link = Mock(sent_bytes=2 * BUSY_BYTES_PER_S * LOAD_WINDOW_S)
     node.driver.links.items = {"b": link}.items
@@ -72,7 +72,7 @@ def test_node_is_busy_while_it_sends_much(node: Node) -> None:
     assert not node.after(1.1 * LOAD_WINDOW_S, 0).is_busy
 
 
-def test_applying_is_long_work_by_the_processor_time_of_one_batch(node: Node) -> None:
+def test_health_probe_reports_long_work_when_one_batch_uses_much_cpu_time(node: Node) -> None:
     applier = node.driver.applier
     applier.is_applying = True
 
@@ -85,13 +85,13 @@ def test_applying_is_long_work_by_the_processor_time_of_one_batch(node: Node) ->
     assert not node.after(0, 1).is_in_long_work
 
 
-def test_long_work_of_the_application_is_reported(node: Node) -> None:
+def test_health_probe_reports_long_work_announced_by_the_application(node: Node) -> None:
     node.driver.long_work_count = 1
 
     assert node.after(0, 0).is_in_long_work
 
 
-def test_links_that_are_down_and_peers_without_pings_are_reported(node: Node) -> None:
+def test_health_probe_reports_down_links_and_peers_too_old_for_pings(node: Node) -> None:
     node.driver.links.items = {"b": Mock(is_up=True), "c": Mock(is_up=False)}.items
     node.driver.down_links_locked = lambda: Driver.down_links_locked(node.driver)
     node.driver.links.versions = {

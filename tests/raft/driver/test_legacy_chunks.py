@@ -16,7 +16,7 @@ def legacy_chunks_of(data: bytes, size_bytes: int = 4) -> list[LegacyChunk]:
     ]
 
 
-def test_legacy_chunks_when_some_are_lost_or_repeated_then_the_reply_says_where_to_resume() -> None:
+def test_legacy_chunk_buffer_returns_the_resume_offset_after_lost_or_repeated_chunks() -> None:
     held = LegacyChunkBuffer()
     first, second, third = legacy_chunks_of(b"0123456789")
 
@@ -29,7 +29,7 @@ def test_legacy_chunks_when_some_are_lost_or_repeated_then_the_reply_says_where_
     assert held.add(first, 0.0) == 10, "a leader that begins anew need not send it again"
 
 
-def test_legacy_chunks_of_other_bytes_than_the_name_says_are_not_kept() -> None:
+def test_legacy_chunks_that_do_not_match_their_digest_are_discarded() -> None:
     """A reference must never bring in other bytes than the leader's."""
     held = LegacyChunkBuffer()
     (piece,) = legacy_chunks_of(b"0123")
@@ -38,7 +38,7 @@ def test_legacy_chunks_of_other_bytes_than_the_name_says_are_not_kept() -> None:
     assert held.get(piece.digest, 0.0) is None
 
 
-def test_legacy_chunks_are_forgotten_beyond_the_limit_and_in_time() -> None:
+def test_legacy_chunks_are_evicted_by_size_limit_and_by_age() -> None:
     """Leaders that die in the middle must not fill a follower's memory."""
     held = LegacyChunkBuffer(bytes_max=9)
     oldest, used, unused = (legacy_chunks_of(data)[0] for data in (b"aaaa", b"bbbb", b"cccc"))

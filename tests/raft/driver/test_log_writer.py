@@ -11,7 +11,7 @@ from raft.driver.log_writer import LogWriter
 from tests.raft.support.log_files import entries, open_log, segments, write_log
 
 
-def test_compaction_removes_one_segment_for_each_hold_of_the_disk(tmp_path: Path) -> None:
+def test_log_compaction_releases_the_disk_lock_after_each_segment(tmp_path: Path) -> None:
     write_log(tmp_path, *([item] for item in entries(1, 40)), segment_bytes_max=400)
     writer, core = LogWriter.__new__(LogWriter), mock.Mock(**{"log.stable_index": 40})
     vars(writer).update(_core=core, _lock=threading.Lock(), _disk_lock=threading.Lock())

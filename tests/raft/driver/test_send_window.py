@@ -31,7 +31,7 @@ def transfer(round_trip_s, bytes_per_s, delay_s=lambda: 0.0):
 
 @pytest.mark.parametrize("round_trip_s", [0.0002, 0.005, 0.03])
 @pytest.mark.parametrize("megabits", [2, 100, 1000])
-def test_transfer_fills_the_link_and_keeps_its_queue_short(round_trip_s, megabits):
+def test_send_window_saturates_the_link_without_building_a_long_queue(round_trip_s, megabits):
     bytes_per_s = megabits * 1e6 / 8
 
     rate, longest_queue_s = transfer(round_trip_s, bytes_per_s)
@@ -40,7 +40,7 @@ def test_transfer_fills_the_link_and_keeps_its_queue_short(round_trip_s, megabit
     assert longest_queue_s < round_trip_s / 4 + 2 * CHUNK_BYTES / bytes_per_s
 
 
-def test_jitter_of_a_busy_node_is_not_taken_for_a_queue():
+def test_send_window_does_not_mistake_jitter_for_congestion():
     chance = Random(1)
 
     rate, _ = transfer(0.03, 125e6, lambda: chance.expovariate(1 / 0.005))
@@ -56,7 +56,7 @@ def send_all(window, now_s):
     return count
 
 
-def test_window_begins_with_one_chunk_and_has_a_limit():
+def test_send_window_grows_from_one_chunk_up_to_a_limit():
     """A follower refuses a transfer whose first chunk it has missed."""
     window, counts = SendWindow(), []
     for now_s in range(20):
@@ -66,7 +66,7 @@ def test_window_begins_with_one_chunk_and_has_a_limit():
     assert counts == [min(count, CHUNKS_MAX) for count in range(1, 21)]
 
 
-def test_late_reply_to_a_resent_chunk_is_not_taken_for_a_quick_round_trip():
+def test_send_window_takes_no_round_trip_sample_from_a_resent_chunk():
     window = SendWindow()
     send_all(window, 0)
     window.rewind()

@@ -26,7 +26,7 @@ EARLY = replace(ENDLESS, early_failover=True)
 REFUSING = replace(ENDLESS, refuse_when_stalled=True)
 
 
-def test_leader_when_cut_off_then_a_waiting_request_has_it_replaced(
+def test_waiting_write_triggers_early_failover_of_a_partitioned_leader(
     make_trio: Callable[..., Trio],
 ) -> None:
     """No election timeout passes in this test."""
@@ -40,7 +40,7 @@ def test_leader_when_cut_off_then_a_waiting_request_has_it_replaced(
     trio.leader(among=trio.others(old))
 
 
-def test_async_write_when_the_leader_is_cut_off_then_gets_no_early_ok(
+def test_partitioned_leader_stops_acknowledging_async_writes(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The others may have elected another leader, which would drop it."""
@@ -61,7 +61,7 @@ def test_async_write_when_the_leader_is_cut_off_then_gets_no_early_ok(
     assert done == []
 
 
-def test_follower_when_its_disk_hangs_then_serves_until_the_pipeline_is_full(
+def test_follower_with_a_hung_disk_keeps_applying_until_the_append_pipeline_is_full(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trio = make_trio(REFUSING)
@@ -83,7 +83,7 @@ def test_follower_when_its_disk_hangs_then_serves_until_the_pipeline_is_full(
     eventually(lambda: not sick.node.stall_reason, "it follows again")
 
 
-def test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them(
+def test_follower_with_a_stalled_log_can_refuse_writes_before_forwarding_them(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So the error is definite, also for a write that came while the stall was only suspected."""
@@ -107,7 +107,7 @@ def test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them
     assert leader.set("other", "v") == last_index + 1
 
 
-def test_follower_when_its_log_stalls_then_by_default_lets_calls_wait(
+def test_follower_with_a_stalled_log_lets_writes_wait_by_default(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs written for 0.6.0 expect no NotLeaderError while a node catches up."""
@@ -125,7 +125,7 @@ def test_follower_when_its_log_stalls_then_by_default_lets_calls_wait(
     assert eventually(lambda: done, "it is answered")[0].error is None
 
 
-def test_follower_when_it_hears_the_leader_but_lacks_entries_then_has_not_caught_up(
+def test_connected_follower_that_lags_does_not_report_caught_up(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rolling update would otherwise stop the next node."""

@@ -31,7 +31,7 @@ def kept(tmp_path: Path) -> Iterator[SnapshotterHarness]:
     kept.disk.close()
 
 
-def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
+def test_snapshot_send_is_retried_after_a_disk_full_error(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The thread lives on, and with it the primary; the follower gets its state later."""
@@ -54,7 +54,7 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
     thread.join()
 
 
-def test_follower_has_progress_while_its_copy_is_made(
+def test_snapshot_transfer_reports_progress_while_the_snapshot_is_being_prepared(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That takes minutes for a large state. Without progress, the status calls it down."""
@@ -75,7 +75,7 @@ def test_follower_has_progress_while_its_copy_is_made(
     assert kept.host.posted and not kept.snapshotter._wanted
 
 
-def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
+def test_snapshot_transfer_to_a_silent_follower_times_out(
     kept: SnapshotterHarness,
 ) -> None:
     """Who died, and was removed meanwhile, would keep a copy of the state and the log for ever."""
@@ -93,7 +93,7 @@ def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
 
 
 @pytest.mark.parametrize("copied_for", ["follower", "another"])
-def test_sending_when_a_copy_takes_longer_than_the_timeout_then_it_goes_on(
+def test_slow_snapshot_preparation_does_not_time_out_a_transfer(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, copied_for: str
 ) -> None:
     """Otherwise no full sync of so large a state could ever succeed."""
@@ -115,7 +115,7 @@ def test_sending_when_a_copy_takes_longer_than_the_timeout_then_it_goes_on(
     assert "follower" in kept.snapshotter.progress()
 
 
-def test_sending_when_the_leadership_ends_then_it_is_over(kept: SnapshotterHarness) -> None:
+def test_snapshot_transfer_is_aborted_when_the_leader_steps_down(kept: SnapshotterHarness) -> None:
     """Nobody answers a former leader: its copies of the state would stay open for ever."""
     kept.snapshotter.set_leader_term(1)
     kept.snapshotter._begin_sending("follower")
@@ -141,7 +141,7 @@ def _is_closed(reader: SnapshotReader) -> bool:
     return False
 
 
-def test_follower_when_it_needs_a_state_again_at_once_then_it_is_named(
+def test_follower_that_needs_back_to_back_snapshots_is_reported_as_too_slow(
     kept: SnapshotterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """To install one takes longer than the log behind it lasts: it would go on for ever."""
@@ -162,7 +162,7 @@ def test_follower_when_it_needs_a_state_again_at_once_then_it_is_named(
     assert "can't keep up" in caplog.text
 
 
-def test_log_behind_a_state_just_installed_is_kept_for_a_while(
+def test_log_compaction_pauses_briefly_after_a_follower_installs_a_snapshot(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between "installed" and the first append a save must not drop what comes next."""
@@ -188,7 +188,7 @@ def _append(kept: SnapshotterHarness, count: int, size_bytes: int = 0) -> None:
     kept.snapshotter._saved_index = count
 
 
-def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
+def test_log_compaction_keeps_entries_until_a_live_follower_has_them(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "TAIL_ENTRIES_MAX", 5)
@@ -207,7 +207,7 @@ def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
 @pytest.mark.parametrize(
     ("free_mib", "floor_mib", "is_kept"), [(1000, 64, True), (10, 64, False), (1000, 1, False)]
 )
-def test_short_log_keeps_large_commands_during_a_transfer_within_bounds(
+def test_log_may_exceed_its_size_during_a_snapshot_transfer_within_limits(
     kept: SnapshotterHarness,
     monkeypatch: pytest.MonkeyPatch,
     free_mib: int,
@@ -227,7 +227,7 @@ def test_short_log_keeps_large_commands_during_a_transfer_within_bounds(
 
 
 @pytest.mark.parametrize(("free_kib", "kept_kib"), [(1 << 20, 512), (2048, 256), (0, 64)])
-def test_log_is_shorter_on_a_disk_that_runs_out_of_space(
+def test_log_compaction_keeps_less_when_disk_space_is_low(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, free_kib: int, kept_kib: int
 ) -> None:
     """The log's usual size is 1 MiB, of which it keeps half."""
@@ -240,7 +240,7 @@ def test_log_is_shorter_on_a_disk_that_runs_out_of_space(
     assert kept.host.dropped == [kept_kib]
 
 
-def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
+def test_snapshot_threshold_is_randomized_so_nodes_do_not_save_at_once(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all saved at once, no majority would be free to answer clients meanwhile."""
@@ -262,7 +262,7 @@ def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
     assert kept.snapshotter._is_save_due()
 
 
-def test_transfers_when_many_followers_need_one_then_few_run_at_a_time(
+def test_at_most_two_snapshot_transfers_run_at_a_time(
     kept: SnapshotterHarness,
 ) -> None:
     """Each is a copy of the state on this node's disk."""
@@ -293,7 +293,7 @@ class InterposingLock:
         self._lock.release()
 
 
-def test_last_chunk_when_the_installer_polls_at_any_time_then_it_installs_once(
+def test_snapshot_is_installed_once_when_the_installer_races_with_the_last_chunk(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was whole for the installer before it was handed over, and was then handed over again."""
@@ -308,7 +308,7 @@ def test_last_chunk_when_the_installer_polls_at_any_time_then_it_installs_once(
     assert kept.host.answers == [SnapshotOutcome.MORE, SnapshotOutcome.INSTALLED]
 
 
-def test_backup_while_a_state_is_installed_waits_for_it(kept: SnapshotterHarness) -> None:
+def test_backup_waits_for_a_snapshot_install_to_finish(kept: SnapshotterHarness) -> None:
     """To save in between would write rows of one state under the index of another."""
     data = kept.snapshot()
     backed_up: list[bool] = []
@@ -332,7 +332,7 @@ def test_backup_while_a_state_is_installed_waits_for_it(kept: SnapshotterHarness
     assert backed_up
 
 
-def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
+def test_slow_snapshot_install_does_not_time_out_the_transfer(
     kept: SnapshotterHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise it gets the next state, for which it needs as long, and so on for ever."""
@@ -379,7 +379,7 @@ def _make_moves(kept: SnapshotterHarness) -> None:
         move()
 
 
-def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
+def test_partial_snapshot_is_discarded_when_its_sender_goes_silent(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next leader may still have the log, and send none. It takes as much space as all the data."""
@@ -403,7 +403,9 @@ def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
             thread.join()
 
 
-def test_save_is_not_due_for_chunks_of_a_long_command(kept: SnapshotterHarness) -> None:
+def test_chunks_of_an_unfinished_large_command_do_not_trigger_a_snapshot(
+    kept: SnapshotterHarness,
+) -> None:
     """They would be written to the state only to be deleted there soon after."""
     parts, _ = split_commands(1, [bytes(1 << 20)], 0, 1 << 18)
     entries = [Entry(index, 1, EntryKind.CHUNK, part) for index, part in enumerate(parts, 1)]
@@ -415,7 +417,7 @@ def test_save_is_not_due_for_chunks_of_a_long_command(kept: SnapshotterHarness) 
     assert not kept.snapshotter._is_save_due()
 
 
-def test_follower_saves_before_it_installs_and_survives_a_refused_snapshot(
+def test_follower_saves_its_state_before_an_install_and_survives_a_damaged_snapshot(
     kept: SnapshotterHarness,
 ) -> None:
     """A state machine can go back to its own state only if that is on disk."""
@@ -438,7 +440,7 @@ def test_follower_saves_before_it_installs_and_survives_a_refused_snapshot(
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_transfer_completes_though_chunks_and_replies_are_lost_repeated_and_reordered(
+def test_snapshot_transfer_survives_lost_repeated_and_reordered_messages(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(snapshots, "CHUNK_BYTES", 1)

@@ -66,7 +66,7 @@ def _broken_promise(server: Server, message: Message) -> str:
 
 
 @pytest.mark.slow
-def test_message_when_it_leaves_then_what_it_says_is_on_the_disk(
+def test_terms_votes_and_entries_are_on_disk_before_a_message_confirms_them(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Terms, votes and entries, at the instant of each message. Source: thesis 3.8."""
@@ -96,7 +96,7 @@ def test_message_when_it_leaves_then_what_it_says_is_on_the_disk(
 
 
 @pytest.mark.slow
-def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_in_order(
+def test_appends_leave_in_order_even_if_the_later_sender_thread_runs_first(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower refuses an append whose entry before it is still to come, and gets all again."""
@@ -126,7 +126,7 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 # ---- The driver: no wake-up is lost --------------------------------------------------------------
 
 
-def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(
+def test_event_loop_does_not_sleep_after_a_callback_scheduled_late_in_an_iteration(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may leave work for the hook: a message to flush, or writes that waited for its batch."""
@@ -153,7 +153,7 @@ def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(
 
 
 @pytest.mark.slow
-def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_leader_applies(
+def test_leader_announces_the_commit_of_a_forwarded_write_before_applying_it(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So both apply at the same time."""
@@ -194,7 +194,7 @@ def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_
     assert "applied" in steps
 
 
-def test_follower_when_it_has_written_an_entry_then_acknowledges_it_before_it_takes_the_lock(
+def test_follower_acknowledges_a_written_entry_before_taking_the_core_lock(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The commit waits for that message, and the lock's holder may be slow."""
@@ -223,7 +223,9 @@ def test_follower_when_it_has_written_an_entry_then_acknowledges_it_before_it_ta
     assert was_acknowledged.get()
 
 
-def test_log_is_written_only_by_its_thread(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_log_writer_thread_writes_the_log(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """So no client waits for a disk that its request does not need."""
     leader = trio.start().leader()
     threads: set[str] = set()
@@ -241,7 +243,7 @@ def test_log_is_written_only_by_its_thread(trio: Trio, monkeypatch: pytest.Monke
     assert threads == {"raft-log-writer"}
 
 
-def test_read_when_nothing_is_to_be_written_then_the_followers_loop_answers_its_round(
+def test_read_heartbeats_are_answered_without_waking_the_log_writer(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Waking the log writer would cost every read a thread switch."""
@@ -262,7 +264,7 @@ def test_read_when_nothing_is_to_be_written_then_the_followers_loop_answers_its_
     assert all(ready.entries or ready.hard_state for ready in submitted)
 
 
-def test_leader_when_its_disk_hangs_then_commits_with_the_followers(
+def test_leader_with_a_hung_disk_commits_through_its_followers(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = trio.start().leader()
@@ -288,7 +290,7 @@ def test_leader_when_its_disk_hangs_then_commits_with_the_followers(
     eventually(lambda: core.log.stable_index >= index, "the leader has written it")
 
 
-def test_stop_when_entries_are_applied_but_unwritten_then_the_log_gets_them(
+def test_shutdown_flushes_applied_but_unwritten_entries_to_the_log(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the next start would reset the log, whose entries would miss the archive."""
@@ -320,7 +322,7 @@ def test_stop_when_entries_are_applied_but_unwritten_then_the_log_gets_them(
 
 
 @pytest.mark.slow
-def test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed(
+def test_snapshot_older_than_the_applied_state_is_not_installed(
     trio: Trio,
 ) -> None:
     """A snapshot that was in flight for long must not take the node back."""
@@ -335,7 +337,7 @@ def test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed
     assert server.get("k") == b"v"
 
 
-def test_log_when_the_state_is_of_a_later_term_then_it_is_reset_in_that_term(
+def test_startup_resets_the_log_to_the_term_of_a_newer_snapshot(
     tmp_path: Path,
 ) -> None:
     """Entries that a majority of others holds may be applied, and saved, before the own log has them.
@@ -353,7 +355,7 @@ def test_log_when_the_state_is_of_a_later_term_then_it_is_reset_in_that_term(
         assert not reconcile_log(log, Snapshot(6, 3, Membership(), 0))
 
 
-def test_log_when_it_differs_from_the_state_then_it_is_reset_behind_it(tmp_path: Path) -> None:
+def test_startup_resets_a_log_that_conflicts_with_the_snapshot(tmp_path: Path) -> None:
     """A crash came between the state's arrival and the reset of a log that it contradicts.
 
     No entry after one that was never committed was committed either.

@@ -42,7 +42,9 @@ def increment(server: Server) -> object:
             return reply
 
 
-def test_write_at_a_follower_is_answered_from_its_own_state(make_trio: Callable[..., Trio]) -> None:
+def test_forwarded_write_returns_after_the_follower_has_applied_it(
+    make_trio: Callable[..., Trio],
+) -> None:
     trio = make_trio(ENDLESS)
     follower = trio.others(trio.leader())[0]
 
@@ -51,7 +53,7 @@ def test_write_at_a_follower_is_answered_from_its_own_state(make_trio: Callable[
 
 
 @pytest.mark.slow
-def test_write_at_a_follower_when_it_is_large_then_has_more_time(
+def test_large_forwarded_write_gets_a_longer_timeout(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio(ENDLESS)
@@ -65,7 +67,7 @@ def test_write_at_a_follower_when_it_is_large_then_has_more_time(
 
 
 @pytest.mark.slow
-def test_write_when_its_leader_is_cut_off_then_the_next_one_does_it_once(
+def test_write_pending_during_a_failover_is_applied_exactly_once(
     make_trio: Callable[..., Trio],
 ) -> None:
     """At the old leader and at a follower: both have clients that wait."""
@@ -84,7 +86,7 @@ def test_write_when_its_leader_is_cut_off_then_the_next_one_does_it_once(
 
 
 @pytest.mark.slow
-def test_read_when_the_leader_changes_then_it_starts_over(make_trio: Callable[..., Trio]) -> None:
+def test_follower_read_succeeds_after_a_leader_change(make_trio: Callable[..., Trio]) -> None:
     trio = make_trio(QUICK)
     old = trio.leader()
     follower = trio.others(old)[0]
@@ -102,7 +104,7 @@ def test_read_when_the_leader_changes_then_it_starts_over(make_trio: Callable[..
 
 
 @pytest.mark.slow
-def test_reads_when_the_leader_hands_over_and_one_needs_a_timestamp_then_each_ends_once(
+def test_each_read_completes_exactly_once_during_a_leadership_transfer(
     make_trio: Callable[..., Trio],
 ) -> None:
     """That one can't have its timestamp yet, and is retried. The others are in flight meanwhile."""
@@ -137,7 +139,7 @@ def test_reads_when_the_leader_hands_over_and_one_needs_a_timestamp_then_each_en
     assert len(ended) == 3
 
 
-def test_read_that_was_asked_for_before_this_leader_was_elected_is_answered(
+def test_read_issued_before_the_leaders_election_is_answered(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Its thread may have had to wait for the lock, and the election needed that too."""
@@ -154,7 +156,7 @@ def test_read_that_was_asked_for_before_this_leader_was_elected_is_answered(
 
 
 @pytest.mark.slow
-def test_write_when_there_is_no_majority_then_its_outcome_is_unknown(
+def test_write_without_a_majority_fails_with_unknown_outcome(
     make_trio: Callable[..., Trio],
 ) -> None:
     """After a time in which an election would have ended."""
@@ -168,7 +170,7 @@ def test_write_when_there_is_no_majority_then_its_outcome_is_unknown(
 
 
 @pytest.mark.slow
-def test_write_at_a_follower_when_the_leaders_disks_are_full_then_it_is_refused(
+def test_follower_refuses_a_write_when_all_disks_are_full(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its client gets a definite error, and the reason is known there before it asks."""
@@ -183,7 +185,7 @@ def test_write_at_a_follower_when_the_leaders_disks_are_full_then_it_is_refused(
         increment(follower)
 
 
-def test_write_when_the_leader_is_full_then_it_waits_until_there_is_space(
+def test_write_is_queued_while_the_leader_has_too_many_uncommitted_bytes(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Its caller is not asked again and again meanwhile."""
@@ -214,7 +216,7 @@ def test_write_when_the_leader_is_full_then_it_waits_until_there_is_space(
 
 
 @pytest.mark.slow
-def test_write_when_its_admitted_index_is_too_old_then_no_node_takes_it(
+def test_write_admitted_before_the_cutoff_index_is_rejected_as_outdated(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Neither the leader nor a follower that has yet to learn why."""
@@ -246,7 +248,7 @@ def test_write_when_its_admitted_index_is_too_old_then_no_node_takes_it(
 
 
 @pytest.mark.slow
-def test_leases_when_the_leader_changes_then_writes_are_answered_after_the_old_one(
+def test_new_leader_acknowledges_writes_only_after_the_old_lease_expires(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The old leader may answer reads until its lease has run out, and must not miss an answered write."""
@@ -261,7 +263,7 @@ def test_leases_when_the_leader_changes_then_writes_are_answered_after_the_old_o
 
 
 @pytest.mark.slow
-def test_callers_when_there_has_been_no_leader_for_long_then_the_next_ones_wait_less(
+def test_request_timeout_shrinks_the_longer_the_cluster_has_no_leader(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Those that come together with the outage wait for an election, and no one for two."""
@@ -279,7 +281,7 @@ def test_callers_when_there_has_been_no_leader_for_long_then_the_next_ones_wait_
     assert wait_limit_s() == pytest.approx(0.1 * timeout_s, abs=WAIT_TIMEOUT_S)
 
 
-def test_write_for_one_term_is_appended_by_its_leader_or_not_at_all(
+def test_write_bound_to_a_term_is_accepted_only_by_that_terms_leader(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio(ENDLESS)

@@ -66,7 +66,7 @@ def kinds_and_sizes(server: Server) -> list[tuple[EntryKind, int]]:
 
 @pytest.mark.parametrize("at", [0, 1])
 @pytest.mark.parametrize("preserve_order", [False, True])
-def test_long_commands_reach_all_states_in_short_entries(
+def test_large_commands_are_replicated_to_all_nodes_in_small_entries(
     trio: Trio, at: int, *, preserve_order: bool
 ) -> None:
     """Their caller gets a result for each command, as ever."""
@@ -86,7 +86,9 @@ def test_long_commands_reach_all_states_in_short_entries(
         assert server.machine.parts.saved() == []
 
 
-def test_long_command_gets_the_time_of_its_end(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_command_is_timestamped_when_its_last_chunk_is_sent(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What it said when it set out may be a minute old, and a key would end that much too early."""
     leader = trio.servers[0]
     monkeypatch.setattr(leader.machine, "stamped", lambda _, now_ms: b"SET at %d" % now_ms)
@@ -98,7 +100,7 @@ def test_long_command_gets_the_time_of_its_end(trio: Trio, monkeypatch: pytest.M
     assert int(leader.holds("at") or 0) >= halfway_ms
 
 
-def test_long_command_is_one_entry_until_all_members_know_chunks(
+def test_large_command_is_not_chunked_until_all_members_support_chunks(
     make_trio: Callable[..., Trio],
 ) -> None:
     """An older version would take a chunk for damage."""
@@ -113,7 +115,7 @@ def test_long_command_is_one_entry_until_all_members_know_chunks(
     assert kinds_and_sizes(follower)[-1] == whole
 
 
-def test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes(
+def test_chunked_write_interrupted_by_a_leader_change_must_be_retried(
     trio: Trio,
 ) -> None:
     """The caller may have given up, and written something newer. If not, the old chunks take no space."""
@@ -130,7 +132,7 @@ def test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader
     assert follower.machine.parts.saved() == []
 
 
-def test_long_writes_fail_together_when_a_chunk_is_not_confirmed_in_time() -> None:
+def test_all_queued_chunked_writes_fail_when_one_chunk_times_out() -> None:
     """Or each would wait for as long as all before it, and be done when nobody expects it any more."""
     sent: list[PendingRequest] = []
     writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
@@ -144,13 +146,13 @@ def test_long_writes_fail_together_when_a_chunk_is_not_confirmed_in_time() -> No
     assert len(sent) == 1
 
 
-def test_long_write_without_forwarding_is_refused_at_a_follower(trio: Trio) -> None:
+def test_follower_refuses_a_chunked_write_when_forwarding_is_off(trio: Trio) -> None:
     with pytest.raises(NotLeaderError):
         trio.servers[1].node.propose([LONG])
 
 
 @pytest.mark.parametrize("state", ["its own", "the leader's"])
-def test_state_that_is_saved_halfway_has_the_chunks(trio: Trio, state: str) -> None:
+def test_snapshot_taken_during_a_chunked_write_includes_its_chunks(trio: Trio, state: str) -> None:
     """A node that starts from it, or is sent it, does not apply the first chunks again."""
     leader, follower, other = trio.servers
     if state == "the leader's":
@@ -181,7 +183,7 @@ def test_state_that_is_saved_halfway_has_the_chunks(trio: Trio, state: str) -> N
         ([command("INCR", "n"), LONG], 5, OutcomeUnknownError),
     ],
 )
-def test_long_write_that_stalls_is_dropped_and_its_caller_gets_the_right_error(
+def test_stalled_chunked_write_is_dropped_with_an_error_to_its_caller(
     trio: Trio, commands: list[bytes], parts_count: int, error: type[Exception]
 ) -> None:
     """Its node may be dead. If other commands of the write are done, it is not "refused"."""
@@ -199,7 +201,7 @@ def test_long_write_that_stalls_is_dropped_and_its_caller_gets_the_right_error(
     assert follower.holds("long") is None
 
 
-def test_long_write_beyond_the_limit_is_refused_and_the_next_one_proceeds(
+def test_oversized_chunked_write_is_refused_without_blocking_the_next(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "INCOMPLETE_BYTES_MAX", len(LONG))
@@ -213,7 +215,7 @@ def test_long_write_beyond_the_limit_is_refused_and_the_next_one_proceeds(
     assert taken.results == ["OK"]
 
 
-def test_long_write_when_its_node_stops_then_it_is_certainly_not_done(trio: Trio) -> None:
+def test_chunked_write_fails_with_a_definite_error_when_its_node_stops(trio: Trio) -> None:
     follower = trio.servers[1]
     write = PausedWrite(follower, [LONG])
 

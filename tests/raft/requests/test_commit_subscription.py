@@ -18,7 +18,7 @@ def follower() -> RaftCore:
     return core
 
 
-def test_follower_where_nobody_waits_sends_nothing(follower: RaftCore) -> None:
+def test_follower_without_waiters_does_not_subscribe_to_commits(follower: RaftCore) -> None:
     subscriber = CommitSubscriber(follower)
 
     subscriber.resync()
@@ -26,7 +26,7 @@ def test_follower_where_nobody_waits_sends_nothing(follower: RaftCore) -> None:
     assert subscriber.next_message() is None
 
 
-def test_leader_is_told_once_however_many_waits_begin(follower: RaftCore) -> None:
+def test_follower_sends_one_commit_subscription_for_many_waiters(follower: RaftCore) -> None:
     subscriber = CommitSubscriber(follower)
 
     assert subscriber.expect_commits()
@@ -35,7 +35,7 @@ def test_leader_is_told_once_however_many_waits_begin(follower: RaftCore) -> Non
     assert subscriber.next_message() is None
 
 
-def test_subscription_is_renewed_thrice_in_its_period_until_nobody_waits(
+def test_commit_subscription_is_renewed_until_nobody_waits(
     follower: RaftCore,
 ) -> None:
     subscriber, sent_ticks = CommitSubscriber(follower), []
@@ -50,7 +50,7 @@ def test_subscription_is_renewed_thrice_in_its_period_until_nobody_waits(
     assert sent_ticks == [0, 100, 200, 300]
 
 
-def test_wait_that_begins_without_a_leader_is_told_to_the_first() -> None:
+def test_commit_subscription_is_sent_once_a_leader_is_known() -> None:
     core = server("a", "abc")
     subscriber = CommitSubscriber(core)
     subscriber.expect_commits()
@@ -61,9 +61,9 @@ def test_wait_that_begins_without_a_leader_is_told_to_the_first() -> None:
     assert subscriber.next_message() == CommitSubscription("a", "c", 4)
 
 
-def test_wait_on_the_leader_does_not_wake_its_loop() -> None:
+def test_waiting_for_commits_on_the_leader_does_not_wake_its_event_loop() -> None:
     assert not CommitSubscriber(lead(server("a", "abc"))).expect_commits()
 
 
-def test_subscription_is_not_sent_to_an_older_version() -> None:
+def test_commit_subscription_is_not_sent_to_an_older_version() -> None:
     assert not PeerVersion(9, "0.8.0", 8).supports(CommitSubscription("a", "b", 3))

@@ -30,7 +30,7 @@ def reply_to(question: ReadIndexRequest | None, *, term: int | None = None) -> R
     return ReadIndexReply("b", "a", term, question.number, read_index=7, cluster_ms=1000)
 
 
-def test_request_is_for_all_reads_that_came_before_it_and_no_later_one() -> None:
+def test_read_index_request_covers_only_reads_that_arrived_before_it() -> None:
     """A later read must see writes that the leader may not have known when it took the index."""
     reads = asking()
     assert reads.register_read() == 1
@@ -47,7 +47,7 @@ def test_request_is_for_all_reads_that_came_before_it_and_no_later_one() -> None
     assert reads.next_request() is None
 
 
-def test_request_when_there_is_no_reply_then_the_same_one_is_sent_again() -> None:
+def test_unanswered_read_index_request_is_resent() -> None:
     """It or its answer was lost, or only takes long: then the answer to the first copy will do."""
     reads = asking()
     question = reads.next_request()
@@ -62,7 +62,7 @@ def test_request_when_there_is_no_reply_then_the_same_one_is_sent_again() -> Non
     assert reads.accept_reply(reply_to(question))
 
 
-def test_request_of_a_new_term_waits_until_the_term_is_on_disk() -> None:
+def test_read_index_request_waits_until_the_new_term_is_on_disk() -> None:
     """It may prove to the leader that this server has reached the term, also after a crash."""
     core = server()
     core.step(append(3, sender="b"))
@@ -74,7 +74,7 @@ def test_request_of_a_new_term_waits_until_the_term_is_on_disk() -> None:
     assert reads.next_request() == ReadIndexRequest("a", "b", 3, 1, needs_timestamp=False)
 
 
-def test_answer_when_the_term_has_just_changed_is_not_believed() -> None:
+def test_read_index_reply_is_ignored_right_after_a_term_change() -> None:
     """It came in one piece with the message that began the new term, such as a TimeoutNow."""
     core = follower()
     reads = asking(core=core)
@@ -84,7 +84,7 @@ def test_answer_when_the_term_has_just_changed_is_not_believed() -> None:
     assert not reads.accept_reply(reply_to(question))
 
 
-def test_answer_to_an_earlier_leadership_or_an_earlier_run_is_not_believed() -> None:
+def test_read_index_reply_for_an_earlier_term_or_process_is_ignored() -> None:
     """Much may have been written since."""
     core = follower()
     reads = asking(core=core, last_number=100)
@@ -103,7 +103,7 @@ def test_answer_to_an_earlier_leadership_or_an_earlier_run_is_not_believed() -> 
     assert (to_c.to, to_c.term) == ("c", 2)
 
 
-def test_timestamp_is_asked_for_only_when_a_read_needs_it() -> None:
+def test_read_index_request_asks_for_a_timestamp_only_when_a_read_needs_one() -> None:
     """It costs an entry of the log."""
     reads = asking()
     first = reads.next_request()

@@ -66,7 +66,7 @@ def sent(proposals: Sequence[Proposal]) -> list[tuple[int, bytes]]:
 # ---- The follower ----------------------------------------------------------------------------------
 
 
-def test_follower_forwards_what_has_gathered_and_numbers_it_from_1_in_each_term() -> None:
+def test_follower_numbers_its_forwarded_batches_from_1_in_each_term() -> None:
     follower = Follower()
 
     assert sent(follower.submit(b"x", b"y")) == [(1, b"x+y")]
@@ -77,7 +77,7 @@ def test_follower_forwards_what_has_gathered_and_numbers_it_from_1_in_each_term(
     assert proposal == Proposal("a", "c", 3, BOOT, 0, 1, (b"w",))
 
 
-def test_batch_has_the_lowest_admitted_index_of_its_callers() -> None:
+def test_forwarded_batch_carries_the_lowest_admission_index_of_its_writes() -> None:
     follower = Follower()
     for admitted_index in (9, 7, 8):
         pending = PendingRequest(
@@ -90,7 +90,7 @@ def test_batch_has_the_lowest_admitted_index_of_its_callers() -> None:
     assert proposal.admitted_index == 7
 
 
-def test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard() -> None:
+def test_batch_forwarded_to_the_old_leader_is_not_resent_when_a_new_one_appears() -> None:
     """The next leader may have it in its log."""
     follower = Follower()
     follower.submit(b"x")
@@ -100,7 +100,7 @@ def test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard
     assert follower.writes.forwarded_count == 2
 
 
-def test_follower_without_a_leader_keeps_its_writes() -> None:
+def test_follower_queues_writes_while_it_has_no_leader() -> None:
     follower = Follower()
     follower.core.on_leader_died("b")
 
@@ -118,7 +118,7 @@ def test_follower_limits_its_batches_in_flight() -> None:
     assert [proposal.number for proposal in proposals] == [*range(1, INFLIGHT_BATCHES_MAX + 1)]
 
 
-def test_follower_that_asks_forwards_nothing_until_it_has_a_reply() -> None:
+def test_follower_forwards_nothing_until_its_resync_query_is_answered() -> None:
     """By then the leader takes nothing from before, so the rest may be forwarded again."""
     follower = Follower()
     follower.submit(b"x")
@@ -134,7 +134,7 @@ def test_follower_that_asks_forwards_nothing_until_it_has_a_reply() -> None:
     assert follower.writes.forwarded_count == 2
 
 
-def test_follower_ignores_the_reply_to_an_earlier_query() -> None:
+def test_follower_ignores_the_reply_to_an_earlier_resync_query() -> None:
     """What it says may no longer be true."""
     follower = Follower()
     follower.submit(b"x")
@@ -154,7 +154,7 @@ def test_follower_ignores_the_reply_to_an_earlier_query() -> None:
     assert sent(follower.submit(b"z")) == [(3, b"z")]
 
 
-def test_follower_without_news_of_its_batches_asks_again_and_again() -> None:
+def test_follower_keeps_querying_the_leader_about_unconfirmed_batches() -> None:
     """A full queue drops messages though the link is up; the question may be dropped, too."""
     follower = Follower()
     follower.forwarding.tick(RESYNC_TICKS)
@@ -169,7 +169,7 @@ def test_follower_without_news_of_its_batches_asks_again_and_again() -> None:
         assert (question.number, question.stream) == (0, 1)
 
 
-def test_follower_whose_batch_the_leader_can_not_take_now_tries_again() -> None:
+def test_follower_forwards_a_batch_again_after_a_temporary_rejection() -> None:
     follower = Follower()
     (proposal,) = follower.submit(b"x")
 
@@ -182,7 +182,7 @@ def test_follower_whose_batch_the_leader_can_not_take_now_tries_again() -> None:
     assert sent(follower.submit()) == [(1, b"x")]
 
 
-def test_follower_whose_leader_has_no_space_refuses_only_what_was_not_taken() -> None:
+def test_disk_full_rejection_fails_only_forwarded_writes_the_leader_did_not_accept() -> None:
     """The refused batch may have come twice, and was taken the second time."""
     follower = Follower()
     (taken,) = follower.submit(b"x")
@@ -198,7 +198,7 @@ def test_follower_whose_leader_has_no_space_refuses_only_what_was_not_taken() ->
     assert follower.writes.forwarded_count == 1
 
 
-def test_follower_forwards_nothing_to_itself() -> None:
+def test_node_stops_forwarding_writes_once_it_is_the_leader() -> None:
     """Once it leads, its driver proposes what waits."""
     follower = Follower()
     follower.core = lead()
@@ -241,7 +241,7 @@ class Leader:
         return [command for _, commands in self.taken for command in commands]
 
 
-def test_leader_takes_each_number_once_and_in_order() -> None:
+def test_leader_accepts_each_forwarded_batch_once_and_in_order() -> None:
     """Messages may come late, or twice."""
     leader = Leader()
 
@@ -250,7 +250,7 @@ def test_leader_takes_each_number_once_and_in_order() -> None:
     assert leader.taken == [(encode_origin_entry(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
 
 
-def test_leader_that_is_asked_says_how_far_it_has_come_and_takes_nothing_of_before() -> None:
+def test_leader_ignores_batches_sent_before_the_followers_resync_query() -> None:
     """So the follower may give the next number to something else."""
     leader = Leader()
     leader.get(1)
@@ -264,7 +264,7 @@ def test_leader_that_is_asked_says_how_far_it_has_come_and_takes_nothing_of_befo
     assert leader.numbers == [b"1", b"2"]
 
 
-def test_leader_when_no_proposal_has_come_yet_then_it_reports_none_accepted() -> None:
+def test_leader_reports_no_accepted_batch_to_a_follower_that_forwarded_none() -> None:
     """All before it may be lost. What comes late is not taken."""
     leader = Leader()
 
@@ -281,7 +281,7 @@ def test_leader_when_no_proposal_has_come_yet_then_it_reports_none_accepted() ->
         (NoLeaderError("a hand-over"), RejectReason.NOT_NOW),
     ],
 )
-def test_leader_that_refuses_a_batch_takes_none_behind_it(
+def test_leader_that_rejects_a_forwarded_batch_also_ignores_later_ones(
     error: RaftError, refusal: RejectReason
 ) -> None:
     """The writes of a caller stay in order."""
@@ -296,7 +296,7 @@ def test_leader_that_refuses_a_batch_takes_none_behind_it(
     assert leader.numbers == [b"1"]
 
 
-def test_leader_takes_only_what_is_for_its_own_term() -> None:
+def test_leader_accepts_forwarded_batches_only_for_its_own_term() -> None:
     """A batch for an earlier leader may be in flight to another one by now."""
     leader = Leader()
 
@@ -307,7 +307,7 @@ def test_leader_takes_only_what_is_for_its_own_term() -> None:
     assert leader.numbers == []
 
 
-def test_leader_counts_for_each_process_from_1() -> None:
+def test_leader_expects_batch_numbers_from_1_after_a_follower_restarts() -> None:
     """One that starts again has forgotten its numbers."""
     leader = Leader()
     leader.get(1)
@@ -325,7 +325,7 @@ def test_leader_counts_for_each_process_from_1() -> None:
 
 
 @pytest.mark.parametrize("arrives", [False, True])
-def test_batch_when_its_link_breaks_then_it_is_taken_once(arrives: bool) -> None:
+def test_forwarded_batch_is_appended_exactly_once_across_a_broken_link(arrives: bool) -> None:
     """The follower can't know whether it has arrived, and it may still do so later."""
     follower, taken = Follower(), list[bytes]()
     leader = lead(server("b", term=2))
@@ -349,7 +349,7 @@ def test_batch_when_its_link_breaks_then_it_is_taken_once(arrives: bool) -> None
     assert taken == [b"x", b"y"]
 
 
-def test_write_that_was_given_up_is_not_forwarded_again() -> None:
+def test_timed_out_write_is_not_forwarded_again() -> None:
     """Its caller has been told that the outcome is unknown, and may have sent it again."""
     follower = Follower()
     follower.submit(b"x")

@@ -19,7 +19,7 @@ def reads_of(*readers: PendingRequest) -> PendingReads:
     return reads
 
 
-def test_read_waits_until_its_round_is_confirmed_and_its_index_applied() -> None:
+def test_read_waits_until_leadership_is_confirmed_and_its_index_is_applied() -> None:
     """Source: thesis 6.4, steps 3 to 5."""
     early, late, far = read(1, 3), read(2, 3), read(1, 9)
     reads = reads_of(early, late, far)
@@ -31,7 +31,7 @@ def test_read_waits_until_its_round_is_confirmed_and_its_index_applied() -> None
     assert not reads.waiting
 
 
-def test_read_that_needs_no_round_goes_on_though_nothing_else_has_changed() -> None:
+def test_lease_read_does_not_wait_behind_reads_that_need_a_heartbeat_round() -> None:
     """A lease, or the leader's answer, stands for its round."""
     reads = reads_of(read(5, 3))
     assert reads.take_ready(4, 3) == []
@@ -41,7 +41,7 @@ def test_read_that_needs_no_round_goes_on_though_nothing_else_has_changed() -> N
     assert reads.take_ready(4, 3) == [by_lease]
 
 
-def test_read_that_was_given_up_is_not_done_when_it_is_confirmed_after_all() -> None:
+def test_abandoned_read_is_not_completed_by_a_late_confirmation() -> None:
     """To finish it twice would answer its client twice."""
     first, second = read(1, 3), read(1, 3)
     reads = reads_of(first, second)
@@ -52,7 +52,7 @@ def test_read_that_was_given_up_is_not_done_when_it_is_confirmed_after_all() -> 
     assert reads.take() == []
 
 
-def test_read_that_starts_over_waits_for_a_round_of_the_new_leadership() -> None:
+def test_restarted_read_waits_for_a_heartbeat_round_of_the_new_term() -> None:
     """That one counts from 1 again."""
     reader = read(2, 3)
     reads = reads_of(reader)

@@ -98,7 +98,7 @@ def waiting(writes: PendingWrites) -> list[PendingRequest]:
 # ---- In the log ----------------------------------------------------------------------------------
 
 
-def test_write_when_it_is_applied_in_pieces_then_its_results_gather() -> None:
+def test_multi_command_write_is_answered_once_all_its_commands_are_applied() -> None:
     """Commands that were proposed together are answered together."""
     whole, next_one = write(*[b"w"] * 4), write()
     writes = placed(whole, next_one)
@@ -110,7 +110,7 @@ def test_write_when_it_is_applied_in_pieces_then_its_results_gather() -> None:
     assert next_one.results == [5]
 
 
-def test_early_ack_write_when_it_ends_half_applied_then_it_has_no_results() -> None:
+def test_half_applied_async_write_is_acknowledged_without_partial_results() -> None:
     """With a part of them, its client's other writes would be taken for reads, and done again."""
     half = early_ack_write(b"1", b"2")
     writes = placed(half)
@@ -121,7 +121,7 @@ def test_early_ack_write_when_it_ends_half_applied_then_it_has_no_results() -> N
     assert half.results == []
 
 
-def test_early_ack_write_when_the_own_disk_has_it_then_it_is_done() -> None:
+def test_async_write_is_acknowledged_once_it_is_on_the_leaders_disk() -> None:
     """And no other; what follows on the same log is not."""
     done, seeing, later = early_ack_write(), write(), early_ack_write()
     writes = placed(done, seeing, later)
@@ -130,7 +130,7 @@ def test_early_ack_write_when_the_own_disk_has_it_then_it_is_done() -> None:
     assert applied(writes, *commands(1, 3)) == [seeing, later]
 
 
-def test_early_ack_write_when_this_node_leads_no_more_then_its_disk_is_not_enough() -> None:
+def test_async_write_is_not_acknowledged_from_the_local_disk_after_a_step_down() -> None:
     """The next leader may put other entries there. This node may lead again before it knows."""
     pending, forwarded = early_ack_write(), early_ack_write()
     writes = placed(pending, first=5, term=2)
@@ -141,7 +141,7 @@ def test_early_ack_write_when_this_node_leads_no_more_then_its_disk_is_not_enoug
     assert writes.on_durable(99) == []
 
 
-def test_write_that_waits_too_long_is_given_up_and_may_still_happen() -> None:
+def test_timed_out_write_has_an_unknown_outcome_unless_it_was_never_sent() -> None:
     """Unless no leader has it: then it is certain that it was not done (promise G4)."""
     in_log, on_its_way, unsent = (write(deadline_s=10.0) for _ in range(3))
     new = write(deadline_s=20.0)
@@ -156,7 +156,7 @@ def test_write_that_waits_too_long_is_given_up_and_may_still_happen() -> None:
     assert errors(in_log, on_its_way, unsent, new) == [UNKNOWN, UNKNOWN, NO_PRIMARY, None]
 
 
-def test_write_for_one_leadership_ends_with_it_unless_it_is_committed() -> None:
+def test_leader_only_write_fails_on_step_down_unless_it_is_committed() -> None:
     """It may be in the log of the next leader. What is committed will be applied all the same."""
     committed, partly, pending = (write(*[b"w"] * count, may_follow=False) for count in (2, 2, 1))
     anywhere = write()
@@ -173,9 +173,7 @@ def test_write_for_one_leadership_ends_with_it_unless_it_is_committed() -> None:
 # ---- Another leader --------------------------------------------------------------------------------
 
 
-def test_write_when_an_entry_of_a_later_term_comes_first_then_it_waits_for_the_next_leader() -> (
-    None
-):
+def test_write_superseded_by_an_entry_of_a_later_term_is_requeued() -> None:
     """Terms never fall along the log, so it is certainly not done."""
     of_own_leadership, on_its_way, new = write(), write(), write()
     writes = placed(of_own_leadership, first=5, term=2)
@@ -189,7 +187,7 @@ def test_write_when_an_entry_of_a_later_term_comes_first_then_it_waits_for_the_n
     assert waiting(writes) == [on_its_way, of_own_leadership, new]
 
 
-def test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others() -> None:
+def test_partly_committed_write_resends_only_its_remaining_commands() -> None:
     """A leader may die when a majority has half of them."""
     pending = write(b"1", b"2", b"3")
     writes = placed(pending, first=5, term=2)
@@ -202,7 +200,7 @@ def test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_ot
     assert pending.results == [5, 7, 8]
 
 
-def test_write_that_has_waited_gets_a_new_timestamp() -> None:
+def test_requeued_write_gets_a_new_timestamp() -> None:
     """Else a key that lives for a second would have lived for a part of it before it was written."""
     stamped = write()
     assert not stamped.needs_timestamp
@@ -212,7 +210,7 @@ def test_write_that_has_waited_gets_a_new_timestamp() -> None:
     assert writes.take_first().needs_timestamp
 
 
-def test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_its_result() -> None:
+def test_write_does_not_take_the_result_of_another_leaders_entry_at_its_index() -> None:
     """The leader of term 3 has revived the entries of term 1 (paper, figure 8)."""
     pending = write()
     writes = placed(pending, first=6, term=2)
@@ -224,7 +222,7 @@ def test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_i
     assert pending.results == []
 
 
-def test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered() -> None:
+def test_new_leader_answers_both_its_own_writes_and_those_it_had_forwarded() -> None:
     """A new leader proposes before it has applied what the last one left."""
     of_old_leader, own, later = write(), write(), write()
     writes = with_batches_in_flight((2, 1, [of_old_leader]))
@@ -237,7 +235,7 @@ def test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_an
     assert writes.is_empty
 
 
-def test_write_of_a_lost_leadership_does_not_hide_those_of_the_next_one() -> None:
+def test_write_lost_in_an_old_term_does_not_block_a_newer_write_at_a_lower_index() -> None:
     """The log has been cut meanwhile, so the newer one has the lower index."""
     lost, new = write(), write()
     writes = placed(lost, first=20, term=4)
@@ -250,7 +248,7 @@ def test_write_of_a_lost_leadership_does_not_hide_those_of_the_next_one() -> Non
 # ---- Marks -------------------------------------------------------------------------------------------
 
 
-def test_batch_when_its_mark_is_applied_then_the_entries_behind_it_are_its_writes() -> None:
+def test_forwarded_writes_get_the_results_of_the_entries_after_their_batch_marker() -> None:
     two, one, next_one = write(b"1", b"2"), write(), write()
     writes = with_batches_in_flight((2, 1, [two, one]), (2, 2, [next_one]))
 
@@ -264,7 +262,7 @@ def test_batch_when_its_mark_is_applied_then_the_entries_behind_it_are_its_write
 @pytest.mark.parametrize(
     "foreign", [mark(5, 2, 1, boot=8), mark(5, 2, 2), mark(5, 1, 1)], ids=["node", "number", "term"]
 )
-def test_batch_when_another_mark_is_applied_then_it_is_still_in_flight(foreign: Entry) -> None:
+def test_forwarded_batch_is_not_completed_by_the_marker_of_another_batch(foreign: Entry) -> None:
     """Of another process, or of writes whose callers have long been answered."""
     writes = with_batches_in_flight((2, 1, [write()]))
 
@@ -272,7 +270,7 @@ def test_batch_when_another_mark_is_applied_then_it_is_still_in_flight(foreign: 
     assert writes.forwarded_count == 1
 
 
-def test_batches_when_the_leader_will_not_take_them_then_they_wait_in_their_order() -> None:
+def test_batches_the_leader_did_not_accept_are_requeued_in_order() -> None:
     first, second, third, new = write(), write(), write(), write()
     writes = with_batches_in_flight((2, 1, [first]), (2, 2, [second]), (2, 3, [third]))
     writes.add(new)
@@ -285,7 +283,7 @@ def test_batches_when_the_leader_will_not_take_them_then_they_wait_in_their_orde
     assert waiting(writes) == [second, third, new]
 
 
-def test_batch_has_as_many_writes_as_fit_and_one_at_least() -> None:
+def test_write_batch_respects_the_byte_limit_but_holds_at_least_one_write() -> None:
     large, small, last = write(bytes(APPEND_BYTES_MAX + 1)), write(), write(bytes(APPEND_BYTES_MAX))
     writes = PendingWrites()
     for pending in (large, small, last):
@@ -299,7 +297,7 @@ def test_batch_has_as_many_writes_as_fit_and_one_at_least() -> None:
 # ---- A state in place of entries ---------------------------------------------------------------------
 
 
-def test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown() -> None:
+def test_write_covered_by_an_installed_snapshot_has_an_unknown_outcome() -> None:
     """Nobody applies them here any more, so it would wait for its deadline, and hold up the rest."""
     covered, half_covered, later = write(b"1", b"2"), write(b"3", b"4", b"5"), write()
     writes = placed(covered, half_covered, later)
@@ -310,9 +308,7 @@ def test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_u
     assert applied(writes, *commands(6, 6)) == [later]
 
 
-def test_write_in_flight_when_a_snapshot_comes_then_it_is_unknown_only_if_that_may_have_it() -> (
-    None
-):
+def test_forwarded_write_has_an_unknown_outcome_only_if_a_snapshot_may_contain_it() -> None:
     """It has no entry of a later term than its own."""
     maybe, still_under_way = write(), write()
     writes = with_batches_in_flight((2, 1, [maybe]), (4, 1, [still_under_way]))
@@ -323,7 +319,7 @@ def test_write_in_flight_when_a_snapshot_comes_then_it_is_unknown_only_if_that_m
     assert applied(writes, mark(12, 4, 1), *commands(13, 13, term=4)) == [still_under_way]
 
 
-def test_write_behind_a_state_of_a_later_term_waits_for_the_next_leader() -> None:
+def test_write_superseded_by_a_snapshot_of_a_later_term_is_requeued() -> None:
     """The log goes on in the state's term, so what was to stand there never will."""
     lost, covered = write(), write()
     writes = placed(lost, first=20, term=4)
@@ -336,7 +332,7 @@ def test_write_behind_a_state_of_a_later_term_waits_for_the_next_leader() -> Non
 # ---- Refusals ------------------------------------------------------------------------------------------
 
 
-def test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unknown() -> None:
+def test_write_refused_after_being_partly_applied_has_an_unknown_outcome() -> None:
     """A definite error would say that nothing was done."""
     half, none = write(b"1", b"2"), write()
     writes = placed(half, none, first=5, term=2)
@@ -348,7 +344,7 @@ def test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unkn
     assert none.error is FULL
 
 
-def test_write_whose_admitted_index_is_too_old_ends_unless_a_leader_has_it() -> None:
+def test_queued_writes_admitted_before_the_cutoff_index_are_rejected() -> None:
     """It may have been allowed by rules that hold no more."""
     half, old, new, on_its_way = (
         write(b"1", b"2", admitted_index=8),
@@ -370,7 +366,7 @@ def test_write_whose_admitted_index_is_too_old_ends_unless_a_leader_has_it() -> 
     assert waiting(writes) == [new]
 
 
-def test_writes_when_this_node_ends_then_all_have_an_answer() -> None:
+def test_shutdown_fails_every_pending_write() -> None:
     in_log, on_its_way, unsent = write(), write(), write()
     writes = placed(in_log)
     writes.record_forwarded(ForwardedBatch(2, 1, [on_its_way]))

@@ -45,7 +45,7 @@ def test_read_asks_no_more_followers_than_a_majority_needs() -> None:
     assert reads.take() == [(core.log.commit_index, ["r"])]
 
 
-def test_read_when_the_one_that_is_asked_says_nothing_then_all_are_asked() -> None:
+def test_read_asks_the_other_follower_when_the_first_is_silent() -> None:
     """After a tick or two, and not only with the next heartbeat. The next read asks who answers."""
     core = leader()
     reads = Readers(core)
@@ -63,7 +63,7 @@ def test_read_when_the_one_that_is_asked_says_nothing_then_all_are_asked() -> No
     assert asked(core) == [other]
 
 
-def test_reads_without_a_pause_do_not_keep_heartbeats_from_the_others() -> None:
+def test_continuous_reads_do_not_starve_any_follower_of_heartbeats() -> None:
     """A follower that is not asked for its answer still has to know that its leader lives."""
     core = leader()
     heard = {"b": 0, "c": 0}
@@ -110,7 +110,7 @@ class Leading:
         self.lease.update(core.leadership)
 
 
-def test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered() -> None:
+def test_lease_counts_from_the_start_of_the_confirmed_heartbeat_round() -> None:
     """From then on, and not from its answers, the majority votes for nobody else (thesis 6.4.1)."""
     leading = Leading()
     leading.begin_round()
@@ -125,7 +125,7 @@ def test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered() -> No
     assert not leading.lease.is_valid(), "0.8 of the timeout after the round began"
 
 
-def test_lease_is_not_renewed_by_a_round_that_was_answered_before() -> None:
+def test_lease_expires_without_a_new_heartbeat_round() -> None:
     """Nobody promises anything between two rounds, however often the node checks."""
     leading = Leading()
     leading.begin_round()
@@ -137,7 +137,7 @@ def test_lease_is_not_renewed_by_a_round_that_was_answered_before() -> None:
     assert not leading.lease.is_valid()
 
 
-def test_lease_is_not_renewed_by_an_answer_to_an_earlier_round() -> None:
+def test_lease_is_not_renewed_by_a_reply_to_an_earlier_heartbeat_round() -> None:
     leading = Leading()
     leading.begin_round()
     earlier = leading.core.leadership.round
@@ -168,7 +168,7 @@ def test_lease_ends_with_the_leadership() -> None:
     assert not leading.lease.is_valid()
 
 
-def test_lease_of_a_new_leader_waits_for_the_old_one() -> None:
+def test_new_leader_waits_for_the_old_leaders_lease_to_expire() -> None:
     """It waits longer than any old lease lasts: one may have been renewed just before."""
     leading = Leading()
     assert leading.lease.must_wait()
@@ -181,7 +181,7 @@ def test_lease_of_a_new_leader_waits_for_the_old_one() -> None:
     assert [leading.lease.just_ended() for _ in range(2)] == [True, False]
 
 
-def test_lease_when_not_asked_for_is_never_valid_and_never_waited_for() -> None:
+def test_disabled_lease_is_never_valid_and_never_waited_for() -> None:
     leading = Leading(enabled=False)
     leading.begin_round()
     leading.answer()

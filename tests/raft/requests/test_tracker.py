@@ -68,7 +68,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_early_ack_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its_result(
+def test_async_write_is_not_acknowledged_early_if_an_earlier_entry_may_make_it_fail(
     leader: Leader,
 ) -> None:
     """Else a client would have OK for a write that is then refused."""
@@ -81,14 +81,14 @@ def test_early_ack_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its
     assert leader.is_done_by_its_disk()
 
 
-def test_early_ack_write_when_the_state_may_refuse_just_this_one_then_it_waits(leader):
+def test_async_write_is_not_acknowledged_early_if_the_state_machine_may_refuse_it(leader):
     leader.machine.may_refuse = b"stale".__eq__
 
     assert not leader.is_done_by_its_disk(b"stale")
     assert leader.is_done_by_its_disk()
 
 
-def test_early_ack_write_when_another_node_has_led_then_its_entries_are_applied_first(
+def test_new_leader_applies_inherited_entries_before_acknowledging_writes_early(
     leader: Leader,
 ) -> None:
     leader.log.last_index = 5
@@ -98,7 +98,7 @@ def test_early_ack_write_when_another_node_has_led_then_its_entries_are_applied_
     assert leader.is_done_by_its_disk()
 
 
-def test_forwarded_writes_when_the_leader_is_slow_to_apply_then_they_wait(leader: Leader) -> None:
+def test_leader_holds_back_forwarded_writes_while_it_lags_in_applying(leader: Leader) -> None:
     """The leader evicts by its own state. Followers must not get far ahead of that."""
     leader.tracker._proposal_receiver = mock.Mock()
     leader.tracker.proposals.append(mock.Mock())

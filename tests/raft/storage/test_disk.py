@@ -15,7 +15,7 @@ from raft.util import libc
 
 
 @pytest.mark.skipif(not libc.IS_LINUX, reason="only Linux has sync_file_range")
-def test_write_back_when_the_kernel_reports_an_error_then_it_is_raised(tmp_path: Path) -> None:
+def test_file_write_back_raises_the_kernels_error(tmp_path: Path) -> None:
     """The sync that follows might not report it again."""
     path = tmp_path / "file"
     path.write_bytes(b"x" * 10_000)
@@ -29,7 +29,7 @@ def test_write_back_when_the_kernel_reports_an_error_then_it_is_raised(tmp_path:
         os.close(fd)
 
 
-def test_new_file_when_somebody_has_put_a_link_there_then_it_is_not_followed(
+def test_creating_a_private_file_does_not_follow_a_planted_symlink(
     tmp_path: Path,
 ) -> None:
     """Others may write to the directory, as in /tmp. And only the owner may read the file."""
@@ -51,7 +51,7 @@ def test_new_file_when_somebody_has_put_a_link_there_then_it_is_not_followed(
     [(0xEF53, True), (0x65735546, False), (0x01021997, False), (0xFE534D42, False), (0, False)],
     ids=["ext4", "fuse", "9p", "smb", "unknown"],
 )
-def test_write_and_sync_in_one_call_when_the_file_system_may_not_sync_then_it_is_not_used(
+def test_rwf_dsync_is_not_used_on_file_systems_that_may_ignore_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, type_of: int, is_used: bool
 ) -> None:
     """FUSE, 9p and SMB take RWF_DSYNC, and may leave the data in the memory of the other side."""
@@ -64,13 +64,13 @@ def test_write_and_sync_in_one_call_when_the_file_system_may_not_sync_then_it_is
 
 
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="Linux has it")
-def test_file_system_type_is_that_of_statfs() -> None:
+def test_file_system_type_returns_the_statfs_magic_number() -> None:
     """The numbers stand in statfs(2)."""
     assert libc.file_system_type("/proc") == 0x9FA0
     assert libc.file_system_type("/no/such/folder") == 0
 
 
-def test_directory_when_it_can_not_be_synced_then_it_is_said_once(
+def test_unsupported_directory_fsync_logs_one_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Shared folders of virtual machines answer EINVAL. A disk that fails is another matter."""
@@ -93,7 +93,7 @@ def test_directory_when_it_can_not_be_synced_then_it_is_said_once(
 
 
 @pytest.mark.skipif(not libc.IS_LINUX, reason="Linux has it")
-def test_python_that_was_built_without_the_flag_writes_and_syncs_in_one_call_too(
+def test_synced_write_works_on_a_python_built_without_rwf_dsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert getattr(os, "RWF_DSYNC", libc._RWF_DSYNC) == libc._RWF_DSYNC

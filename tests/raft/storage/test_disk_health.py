@@ -39,7 +39,7 @@ from tests.raft.support.clock import SteppedClock
         (100_000, 7, DiskSpace.NONE),
     ],
 )
-def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(
+def test_free_space_reserve_scales_down_on_a_small_disk(
     total_mib: int, free_mib: int, disk_space: DiskSpace
 ) -> None:
     """A reserve as large as the disk would refuse every write."""
@@ -51,7 +51,7 @@ def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(
     assert watch.disk_space is disk_space
 
 
-def test_free_space_when_it_shrinks_and_grows_then_each_step_is_logged(
+def test_each_change_of_the_free_disk_space_level_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """At the limit it does not go to and fro: the leadership would go with it."""
@@ -116,13 +116,13 @@ def test_disk_is_slow_after_several_slow_writes_in_a_row_until_a_fast_one(
     assert (health.is_bad, health.alarm, health.sync_s) == (False, "", 0.001)
 
 
-def test_disk_when_only_large_writes_take_long_then_is_not_slow(health: DiskHealth) -> None:
+def test_slow_large_writes_do_not_mark_the_disk_as_slow(health: DiskHealth) -> None:
     writes(health, SLOW_WRITES_MIN, 10 * SLOW_WRITE_S, SMALL_WRITE_BYTES + 1)
 
     assert not health.is_slow
 
 
-def test_disk_when_idle_for_long_then_is_no_longer_slow(
+def test_slow_disk_alarm_clears_after_a_long_idle_time(
     health: DiskHealth, clock: SteppedClock
 ) -> None:
     """Otherwise the alarm would stay until the next write."""

@@ -39,7 +39,7 @@ def truncations(monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[int]]:
     return wait
 
 
-def test_long_write_is_written_back_step_by_step(
+def test_large_write_is_flushed_to_disk_in_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = []
@@ -62,7 +62,7 @@ def test_deleted_file_is_truncated_step_by_step(
     assert truncations() == ([30, 20, 10, 0] if large_files.IS_LINUX else [])
 
 
-def test_file_with_another_link_is_not_truncated(
+def test_deleted_file_with_another_hard_link_is_not_truncated(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     os.link(path, path.with_name("link"))
@@ -72,7 +72,7 @@ def test_file_with_another_link_is_not_truncated(
     assert not truncations()
 
 
-def test_file_that_is_open_elsewhere_is_not_truncated(
+def test_deleted_file_that_is_open_elsewhere_is_not_truncated(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     with path.open("rb") as reader:
@@ -95,7 +95,7 @@ def test_file_whose_deletion_may_not_be_durable_is_not_truncated(
 
 
 @pytest.mark.parametrize("error", [None, OSError(errno.EIO, "the disk fails")])
-def test_file_that_another_library_fills_is_written_back_meanwhile(
+def test_file_written_by_another_library_is_flushed_in_the_background(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None
 ) -> None:
     """The kernel reports a failed write only once, so it must not get lost on that thread."""

@@ -36,7 +36,7 @@ def last_without_gap(logs: Sequence[MemberLog], index: int) -> int:
     return max(stretch.end for stretch in ranges_after(logs, index)) - 1
 
 
-def test_drop_when_the_dropped_is_kept_then_the_whole_log_can_be_read(tmp_path: Path) -> None:
+def test_log_archive_keeps_compacted_entries_readable(tmp_path: Path) -> None:
     """The log itself has let go of it, also after a restart."""
     with open_log(tmp_path, segment_bytes_max=SMALL, keep_dropped=True) as log:
         log.append(VOTE, [])
@@ -57,7 +57,7 @@ def test_drop_when_the_dropped_is_kept_then_the_whole_log_can_be_read(tmp_path: 
     assert last_without_gap([found(tmp_path)], log.first_index - 1) == 30
 
 
-def test_entries_when_some_were_replaced_then_only_those_that_count_are_read(
+def test_log_archive_skips_overwritten_entries(
     tmp_path: Path,
 ) -> None:
     """In one segment, and over several."""
@@ -75,7 +75,7 @@ def test_entries_when_some_were_replaced_then_only_those_that_count_are_read(
     assert found(tmp_path).last == (3, 6)
 
 
-def test_entries_when_a_log_was_reset_then_another_member_fills_the_gap(tmp_path: Path) -> None:
+def test_gap_in_one_members_log_archive_is_filled_from_another_member(tmp_path: Path) -> None:
     """That one was cut off later, and has entries at its end that were never committed."""
     best, other = tmp_path / "best", tmp_path / "other"
     with open_log(best, segment_bytes_max=SMALL, keep_dropped=True) as log:
@@ -99,7 +99,7 @@ def test_entries_when_a_log_was_reset_then_another_member_fills_the_gap(tmp_path
     assert read([found(best)], 0) == entries(1, gap)
 
 
-def test_entries_when_what_had_replaced_some_is_gone_then_these_do_not_come_back(
+def test_log_archive_does_not_revive_overwritten_entries_after_a_log_reset(
     tmp_path: Path,
 ) -> None:
     """The segment with the old ones was kept, and the one with the new ones went with the log."""
@@ -114,7 +114,7 @@ def test_entries_when_what_had_replaced_some_is_gone_then_these_do_not_come_back
     assert read([found(tmp_path)], 0) == entries(1, 4)
 
 
-def test_entries_when_a_kept_segment_is_damaged_then_refuses(tmp_path: Path) -> None:
+def test_reading_a_damaged_archive_segment_raises_a_corruption_error(tmp_path: Path) -> None:
     """Nothing is skipped."""
     with open_log(tmp_path, segment_bytes_max=SMALL, keep_dropped=True) as log:
         log.append(VOTE, [])
@@ -128,5 +128,5 @@ def test_entries_when_a_kept_segment_is_damaged_then_refuses(tmp_path: Path) -> 
         read(logs, 0)
 
 
-def test_member_log_when_there_is_none_then_none(tmp_path: Path) -> None:
+def test_scanning_a_directory_without_a_log_returns_none(tmp_path: Path) -> None:
     assert scan_member_log(tmp_path) is None

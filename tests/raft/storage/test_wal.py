@@ -40,7 +40,7 @@ from tests.raft.support.root import ROOT
 # ---- Keeping -----------------------------------------------------------------------------------
 
 
-def test_open_when_directory_is_new_then_log_is_empty(tmp_path: Path) -> None:
+def test_wal_in_a_new_directory_is_empty(tmp_path: Path) -> None:
     """An empty directory belongs to a member that has never voted and has no name yet."""
     with closing(ReplicationLog(tmp_path / "data" / "node1", fsync=False)) as log:
         assert log.identity is None
@@ -49,7 +49,7 @@ def test_open_when_directory_is_new_then_log_is_empty(tmp_path: Path) -> None:
             log.read(1, 1, 1000)
 
 
-def test_open_when_batches_were_appended_then_all_are_back(tmp_path: Path) -> None:
+def test_wal_recovers_everything_that_was_appended(tmp_path: Path) -> None:
     """Entries, hard state, terms and memberships survive a restart as they were appended."""
     members = Membership((Member("a" * 16, "node1", "127.0.0.1", 6379, 16379, True),))
     membership = Entry(4, 3, EntryKind.MEMBERSHIP, members.encode())
@@ -79,7 +79,7 @@ def test_open_when_batches_were_appended_then_all_are_back(tmp_path: Path) -> No
     )
 
 
-def test_append_when_only_the_hard_state_changes_then_the_latest_is_kept(tmp_path: Path) -> None:
+def test_wal_recovers_the_latest_term_and_vote_without_any_entries(tmp_path: Path) -> None:
     """Term and vote also change without an entry, when a follower only votes."""
     with open_log(tmp_path) as log:
         for term in range(1, 10):
@@ -90,7 +90,7 @@ def test_append_when_only_the_hard_state_changes_then_the_latest_is_kept(tmp_pat
     assert recover(tmp_path).last_index == 0
 
 
-def test_append_when_a_membership_is_replaced_then_it_is_not_recovered(tmp_path: Path) -> None:
+def test_wal_does_not_recover_an_overwritten_membership_entry(tmp_path: Path) -> None:
     """A membership counts only as long as its entry is in the log."""
     membership = Entry(2, 1, EntryKind.MEMBERSHIP, Membership().encode())
     write_log(tmp_path, [entry(1), membership], [entry(2)])
@@ -98,7 +98,7 @@ def test_append_when_a_membership_is_replaced_then_it_is_not_recovered(tmp_path:
     assert recover(tmp_path).memberships == ()
 
 
-def test_append_when_much_is_given_then_it_is_several_records_each_synced_before_the_next(
+def test_wal_splits_a_large_batch_into_separately_synced_records(
     tmp_path: Path,
 ) -> None:
     """A peer that is far behind reads a little at a time, but always whole records."""
@@ -114,7 +114,7 @@ def test_append_when_much_is_given_then_it_is_several_records_each_synced_before
     assert recover(tmp_path).last_index == 10
 
 
-def test_append_when_replacing_across_segments_then_order_of_writing_counts(
+def test_wal_keeps_the_latest_write_of_entries_overwritten_across_segments(
     tmp_path: Path,
 ) -> None:
     """A later segment may have a lower first index. It still counts after the earlier ones."""
@@ -133,7 +133,7 @@ def test_append_when_replacing_across_segments_then_order_of_writing_counts(
         assert log.recovered.term_runs == ((1, 1), (5, 11))
 
 
-def test_recovered_when_the_log_is_long_then_the_tail_is_bounded(tmp_path: Path) -> None:
+def test_wal_recovery_loads_only_a_bounded_tail_into_memory(tmp_path: Path) -> None:
     """The last entries are kept in memory, up to tail_bytes_max and without a gap."""
     write_log(tmp_path, entries(1, 50), entries(51, 100))
     one_bytes = ENTRY_OVERHEAD_BYTES + len(entry(99).data)
@@ -150,7 +150,7 @@ def test_recovered_when_the_log_is_long_then_the_tail_is_bounded(tmp_path: Path)
             assert log.recovered.tail == tuple(entries(101 - count, 100))
 
 
-def test_append_when_raft_would_never_ask_for_it_then_it_is_refused(tmp_path: Path) -> None:
+def test_wal_refuses_an_append_that_breaks_raft_invariants(tmp_path: Path) -> None:
     """A gap, a term that falls or a second vote would be our bug, so it is not written."""
     write_log(tmp_path, entries(1, 3))
     append_raw(tmp_path, HardState(2, "a" * 16), [entry(4, term=2)])
@@ -179,7 +179,7 @@ def test_append_when_raft_would_never_ask_for_it_then_it_is_refused(tmp_path: Pa
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-def test_read_when_bytes_are_limited_then_it_stops_there_but_gives_one(tmp_path: Path) -> None:
+def test_wal_read_stops_at_the_byte_limit_but_returns_at_least_one_entry(tmp_path: Path) -> None:
     """A read gives at least one entry, and otherwise no more than bytes_max."""
     with open_log(tmp_path, segment_bytes_max=200) as log:
         log.append(VOTE, entries(1, 9))
@@ -194,7 +194,7 @@ def test_read_when_bytes_are_limited_then_it_stops_there_but_gives_one(tmp_path:
         assert log.read(5, 5, 10_000) == [entry(5)]
 
 
-def test_read_when_the_disk_gives_back_something_else_then_corrupt(tmp_path: Path) -> None:
+def test_wal_read_detects_corruption_that_happens_after_opening(tmp_path: Path) -> None:
     """Every read checks the checksum, not only the one at the start."""
     write_log(tmp_path, entries(1, 3))
     segment = segments(tmp_path)[0]
@@ -211,7 +211,7 @@ def test_read_when_the_disk_gives_back_something_else_then_corrupt(tmp_path: Pat
 # ---- Identity ----------------------------------------------------------------------------------
 
 
-def test_save_identity_when_reopened_then_it_is_back(tmp_path: Path) -> None:
+def test_member_identity_survives_reopening_the_wal(tmp_path: Path) -> None:
     """A member may get its cluster id later, but it stays the same member."""
     unfounded = IDENTITY._replace(cluster_id="")
     with closing(ReplicationLog(tmp_path, fsync=False)) as log:
@@ -229,7 +229,7 @@ def test_save_identity_when_reopened_then_it_is_back(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[]", b"{}", b"null", b"\xff", b"7", b"[" * 100_000]
 )
-def test_open_when_identity_is_unreadable_then_refused(tmp_path: Path, content: bytes) -> None:
+def test_wal_refuses_to_open_with_a_corrupt_identity_file(tmp_path: Path, content: bytes) -> None:
     """A member that does not know its name must not vote under another."""
     write_log(tmp_path, [entry(1)])
     (tmp_path / "identity.json").write_bytes(content)
@@ -239,9 +239,7 @@ def test_open_when_identity_is_unreadable_then_refused(tmp_path: Path, content: 
 
 
 @pytest.mark.parametrize("begins_anew", [False, True])
-def test_open_when_identity_is_missing_from_a_log_then_refused(
-    tmp_path: Path, begins_anew: bool
-) -> None:
+def test_wal_refuses_to_open_without_its_identity_file(tmp_path: Path, begins_anew: bool) -> None:
     """Nobody knows whose votes these are. A log that was reset holds one without a record."""
     write_log(tmp_path, entries(1, 5))
     if begins_anew:
@@ -253,7 +251,7 @@ def test_open_when_identity_is_missing_from_a_log_then_refused(
         recover(tmp_path)
 
 
-def test_open_when_the_log_is_missing_beside_an_identity_then_refused(tmp_path: Path) -> None:
+def test_wal_refuses_to_open_with_an_identity_file_but_no_log(tmp_path: Path) -> None:
     """A member that lost its log could vote a second time in a term."""
     write_log(tmp_path, [entry(1)])
     segment = segments(tmp_path)[0]
@@ -266,7 +264,7 @@ def test_open_when_the_log_is_missing_beside_an_identity_then_refused(tmp_path: 
         recover(tmp_path)
 
 
-def test_open_when_a_crash_came_before_the_first_identity_then_new(tmp_path: Path) -> None:
+def test_wal_opens_as_new_after_a_crash_before_its_identity_was_saved(tmp_path: Path) -> None:
     """The first segment is created before the identity. So a segment alone is no member yet."""
     ReplicationLog(tmp_path, fsync=False).close()
     segment = segments(tmp_path)[0]
@@ -284,7 +282,7 @@ def test_open_when_a_crash_came_before_the_first_identity_then_new(tmp_path: Pat
 # ---- Syncs and failures ------------------------------------------------------------------------
 
 
-def test_append_when_it_returns_then_one_write_and_one_sync_were_made(tmp_path: Path) -> None:
+def test_wal_append_costs_one_write_and_one_sync(tmp_path: Path) -> None:
     """A batch costs one write and one sync, in this order, however many entries it has."""
     watched = WatchedDisk()
     with open_log(tmp_path, fsync=True, disk=watched.disk()) as log:
@@ -300,7 +298,7 @@ def test_append_when_it_returns_then_one_write_and_one_sync_were_made(tmp_path: 
 
 
 @pytest.mark.skipif(not hasattr(os, "RWF_DSYNC"), reason="Linux has it")
-def test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that(
+def test_wal_passes_rwf_dsync_on_every_write_where_supported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is no separate sync then."""
@@ -320,7 +318,7 @@ def test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that(
     assert flags == [os.RWF_DSYNC] * 3
 
 
-def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Path) -> None:
+def test_wal_append_reuses_preallocated_space(tmp_path: Path) -> None:
     """A write past the zeros adds new ones. All other writes leave the file's length as it is.
 
     So does the first write after a restart, because recovery finds the zeros again.
@@ -349,7 +347,7 @@ def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Pat
     assert recover(tmp_path).last_index == 7
 
 
-def test_append_when_a_record_is_large_then_no_zeros_follow_it(tmp_path: Path) -> None:
+def test_wal_does_not_preallocate_after_a_large_record(tmp_path: Path) -> None:
     """The next large record would only write the same bytes again."""
     with open_log(tmp_path) as log:
         for index in range(1, 4):
@@ -362,7 +360,7 @@ def test_append_when_a_record_is_large_then_no_zeros_follow_it(tmp_path: Path) -
     assert recover(tmp_path).last_index == 4
 
 
-def test_append_when_fsync_is_off_then_nothing_is_synced(tmp_path: Path) -> None:
+def test_wal_syncs_nothing_when_fsync_is_off(tmp_path: Path) -> None:
     """Neither files nor directories."""
     watched = WatchedDisk()
     with open_log(tmp_path, fsync=False, disk=watched.disk(), segment_bytes_max=200) as log:
@@ -372,7 +370,7 @@ def test_append_when_fsync_is_off_then_nothing_is_synced(tmp_path: Path) -> None
     assert {call for call, _name in watched.calls} == {"pwrite", "rename"}
 
 
-def test_append_when_a_segment_is_begun_then_it_is_durable_before_its_first_record(
+def test_new_wal_segment_is_durable_before_its_first_record(
     tmp_path: Path,
 ) -> None:
     """The new file's header and its name are synced first."""
@@ -393,7 +391,7 @@ def test_append_when_a_segment_is_begun_then_it_is_durable_before_its_first_reco
     ]
 
 
-def test_save_identity_when_it_returns_then_file_and_name_were_synced(tmp_path: Path) -> None:
+def test_saving_the_identity_syncs_the_file_and_its_directory(tmp_path: Path) -> None:
     """It writes a temporary file, syncs it, renames it, and syncs the directory."""
     watched = WatchedDisk()
     with closing(ReplicationLog(tmp_path / "node1", disk=watched.disk())) as log:
@@ -416,7 +414,7 @@ def test_save_identity_when_it_returns_then_file_and_name_were_synced(tmp_path: 
     ]
 
 
-def test_open_when_a_log_is_there_then_its_end_is_written_again_and_synced(tmp_path: Path) -> None:
+def test_opening_the_wal_rewrites_and_syncs_its_tail(tmp_path: Path) -> None:
     """A killed process may have left it in the page cache only. After this, others may rely on it.
 
     It is written again because pages may be marked clean after a failed fsync. Source: Rebello, ATC
@@ -445,7 +443,7 @@ def test_open_when_a_log_is_there_then_its_end_is_written_again_and_synced(tmp_p
         ("fsync", errno.EIO, 100),
     ],
 )
-def test_append_when_the_disk_fails_then_every_further_append_is_refused(
+def test_wal_refuses_all_appends_after_a_disk_failure(
     tmp_path: Path, call: str, code: int, segment_bytes_max: int
 ) -> None:
     """A failed write or sync is final, even if the next one would succeed."""
@@ -479,7 +477,7 @@ def test_append_when_the_disk_fails_then_every_further_append_is_refused(
 )
 @pytest.mark.parametrize("segment_bytes_max", [4000, 7000, 1 << 20])
 @pytest.mark.slow
-def test_append_when_any_of_its_writes_finds_no_space_then_the_log_is_whole_after_a_retry(
+def test_wal_is_intact_after_retrying_an_append_that_hit_a_full_disk(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     taken_bytes: int,
@@ -522,7 +520,7 @@ def test_append_when_any_of_its_writes_finds_no_space_then_the_log_is_whole_afte
     assert recover(tmp_path).tail[-5:] == tuple(batch[1:])
 
 
-def test_append_when_no_more_files_can_be_opened_then_refused_until_there_are(
+def test_wal_append_can_be_retried_after_running_out_of_file_descriptors(
     tmp_path: Path,
 ) -> None:
     """Clients, or another process, may have taken the last. What needs no new file still goes on."""
@@ -538,7 +536,7 @@ def test_append_when_no_more_files_can_be_opened_then_refused_until_there_are(
     assert recover(tmp_path).tail[-1] == entry(21, data=b"x" * 300)
 
 
-def test_append_when_the_call_that_writes_and_syncs_fails_then_both_are_repeated(
+def test_wal_falls_back_to_write_and_fdatasync_when_a_synced_write_hits_enospc(
     tmp_path: Path,
 ) -> None:
     """The call does not say whether the write or the sync has failed.
@@ -566,7 +564,7 @@ def test_append_when_the_call_that_writes_and_syncs_fails_then_both_are_repeated
             log.append(None, [entry(2)])
 
 
-def test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_repeated(
+def test_wal_does_not_retry_a_synced_write_that_hits_eio(
     tmp_path: Path,
 ) -> None:
     """After an error of the disk, a later sync that succeeds proves nothing."""
@@ -588,7 +586,7 @@ def test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_not
         assert log.hard_state == HardState(0, None)
 
 
-def test_append_when_writes_are_short_then_the_rest_follows(tmp_path: Path) -> None:
+def test_wal_append_completes_short_writes_before_syncing(tmp_path: Path) -> None:
     """A write may take less than it was given. The record is whole before the sync."""
     watched = WatchedDisk()
     watched.short_bytes = 7
@@ -604,7 +602,7 @@ def test_append_when_writes_are_short_then_the_rest_follows(tmp_path: Path) -> N
 # ---- The lock ----------------------------------------------------------------------------------
 
 
-def test_open_when_in_use_by_this_process_then_refused(tmp_path: Path) -> None:
+def test_wal_cannot_be_opened_twice_in_one_process(tmp_path: Path) -> None:
     """Two logs in one directory would overwrite each other, even in one process."""
     with open_log(tmp_path), pytest.raises(DataDirLockedError, match=f"pid {os.getpid()}"):
         ReplicationLog(tmp_path)
@@ -613,7 +611,7 @@ def test_open_when_in_use_by_this_process_then_refused(tmp_path: Path) -> None:
         assert log.identity == IDENTITY
 
 
-def test_open_when_in_use_by_another_process_then_refused_until_it_is_gone(tmp_path: Path) -> None:
+def test_wal_is_locked_until_the_process_that_opened_it_dies(tmp_path: Path) -> None:
     """The message names the process. A killed process leaves no lock behind."""
     program = (
         "import sys; from pathlib import Path; from raft.storage.wal import ReplicationLog;"
@@ -638,7 +636,7 @@ def test_open_when_in_use_by_another_process_then_refused_until_it_is_gone(tmp_p
 
 
 @pytest.mark.slow
-def test_index_when_a_log_has_many_small_batches_then_memory_stays_small() -> None:
+def test_wal_index_uses_under_30_bytes_per_batch() -> None:
     """A million batches of one entry take less than 30 MB, 30 bytes each."""
     count = 20_000
     tracemalloc.start()
@@ -655,7 +653,7 @@ def test_index_when_a_log_has_many_small_batches_then_memory_stays_small() -> No
 
 
 @pytest.mark.parametrize("read_bytes", [16, 100, 1000])
-def test_open_when_records_are_longer_than_a_piece_then_they_are_read_whole(
+def test_wal_recovery_reads_records_larger_than_its_read_buffer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read_bytes: int
 ) -> None:
     """Recovery reads a file in pieces. It does not matter where one ends."""

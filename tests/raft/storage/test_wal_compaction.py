@@ -54,7 +54,7 @@ def first_indexes(directory: Path) -> list[int]:
 # ---- Dropping ----------------------------------------------------------------------------------
 
 
-def test_drop_before_when_segments_hold_only_older_entries_then_they_go(tmp_path: Path) -> None:
+def test_wal_compaction_deletes_only_segments_wholly_before_the_index(tmp_path: Path) -> None:
     """As many whole segments as possible, but never the last one, and no newer entry."""
     write_segments(tmp_path)
     starts = first_indexes(tmp_path)
@@ -73,7 +73,7 @@ def test_drop_before_when_segments_hold_only_older_entries_then_they_go(tmp_path
         assert log.drop_before(3) == starts[-1]  # no way back
 
 
-def test_open_when_entries_were_dropped_then_the_log_begins_later(tmp_path: Path) -> None:
+def test_compacted_wal_reopens_at_its_new_first_index(tmp_path: Path) -> None:
     """It still knows its hard state, the term before its first entry, and what is left."""
     old, new = (Membership((Member("a" * 16, name, "h", 1, 2, True),)) for name in ("n", "m"))
     with open_log(tmp_path, segment_bytes_max=SEGMENT_BYTES_MAX) as log:
@@ -108,7 +108,7 @@ def test_open_when_entries_were_dropped_then_the_log_begins_later(tmp_path: Path
     assert recover(tmp_path).base_term == 2
 
 
-def test_drop_before_when_all_entries_are_older_then_the_last_segment_stays(tmp_path: Path) -> None:
+def test_wal_compaction_always_keeps_the_last_segment(tmp_path: Path) -> None:
     """A log always has a file, so it remembers its vote."""
     write_segments(tmp_path)
     *_, before, last = segments(tmp_path)
@@ -127,7 +127,7 @@ def test_drop_before_when_all_entries_are_older_then_the_last_segment_stays(tmp_
 
 
 @pytest.mark.parametrize("call", ["unlink", "fsync"])
-def test_drop_before_when_the_disk_fails_then_every_further_change_is_refused(
+def test_wal_refuses_all_changes_after_a_disk_failure_during_compaction(
     tmp_path: Path, call: str
 ) -> None:
     """This failure is as final as that of an append."""
@@ -154,7 +154,7 @@ def test_drop_before_when_the_disk_fails_then_every_further_change_is_refused(
 
 
 @pytest.mark.parametrize("index", [0, 1, 7, 39, 40, 41, 1000])
-def test_reset_when_it_returns_then_the_log_is_empty_and_goes_on_there(
+def test_wal_reset_empties_the_log_and_continues_at_the_given_index(
     tmp_path: Path, index: int
 ) -> None:
     """The new beginning may be before the old log, in it or after it. The vote stays."""
@@ -183,7 +183,7 @@ def test_reset_when_it_returns_then_the_log_is_empty_and_goes_on_there(
     assert recovered.term_runs == ((index + 1, 3),)
 
 
-def test_reset_when_the_disk_has_no_space_then_nothing_is_changed(tmp_path: Path) -> None:
+def test_wal_reset_on_a_full_disk_changes_nothing(tmp_path: Path) -> None:
     """So it can be tried again when there is some."""
     write_segments(tmp_path)
     watched = WatchedDisk()
@@ -240,7 +240,7 @@ def _outcomes(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("power_loss", [False, True])
-def test_drop_before_when_stopped_at_any_call_then_no_other_entry_is_lost(
+def test_crash_during_wal_compaction_loses_no_retained_entry(
     tmp_path: Path, power_loss: bool
 ) -> None:
     """The entries go step by step, from the front."""
@@ -259,9 +259,7 @@ def test_drop_before_when_stopped_at_any_call_then_no_other_entry_is_lost(
 @pytest.mark.slow
 @pytest.mark.parametrize("power_loss", [False, True])
 @pytest.mark.parametrize("index", [20, 100])
-def test_reset_when_stopped_at_any_call_then_the_old_log_or_the_new_is_there(
-    tmp_path: Path, power_loss: bool, index: int
-) -> None:
+def test_wal_reset_is_atomic_across_a_crash(tmp_path: Path, power_loss: bool, index: int) -> None:
     """There is never a part of the old log, or a log without its vote."""
     outcomes = _outcomes(tmp_path, lambda log: log.reset(index, 1), power_loss=power_loss)
 
@@ -277,9 +275,7 @@ def test_reset_when_stopped_at_any_call_then_the_old_log_or_the_new_is_there(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("power_loss", [False, True])
-def test_append_when_stopped_at_any_call_while_replacing_then_all_of_it_or_nothing(
-    tmp_path: Path, power_loss: bool
-) -> None:
+def test_overwriting_wal_entries_is_atomic_across_a_crash(tmp_path: Path, power_loss: bool) -> None:
     """The replacement needs a new segment. It counts only when its record is there."""
 
     def replace(log: ReplicationLog) -> None:
@@ -300,7 +296,7 @@ def test_append_when_stopped_at_any_call_while_replacing_then_all_of_it_or_nothi
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_read_when_another_thread_changes_the_log_then_what_comes_fits_together(
+def test_wal_read_is_consistent_while_another_thread_changes_the_log(
     tmp_path: Path,
 ) -> None:
     """One read sees the log as it was at one moment: no gap in it, and no falling terms.
@@ -346,7 +342,7 @@ def test_read_when_another_thread_changes_the_log_then_what_comes_fits_together(
         assert all(reader.result() > 0 for reader in readers)
 
 
-def test_log_when_segments_come_and_go_then_files_stay_few(tmp_path: Path) -> None:
+def test_wal_leaks_no_files_or_descriptors_as_segments_rotate(tmp_path: Path) -> None:
     """A log that runs for years must not collect files or file descriptors."""
     with open_log(tmp_path, segment_bytes_max=500) as log:
         log.append(VOTE, [])

@@ -46,7 +46,7 @@ def put(path: Path, offset: int, data: bytes) -> None:
 
 @pytest.mark.parametrize("zeros", [0, 1, 15, 16, 17, 600, 5000])
 @pytest.mark.parametrize("segment_bytes_max", [64 << 20, 300])
-def test_open_when_a_file_ends_in_zeros_then_they_are_its_clean_end(
+def test_wal_recovery_treats_trailing_zeros_as_a_clean_end(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, zeros: int, segment_bytes_max: int
 ) -> None:
     """In any segment, however many there are: no copy, no cut, no warning, and more can follow."""
@@ -65,7 +65,7 @@ def test_open_when_a_file_ends_in_zeros_then_they_are_its_clean_end(
     assert recover(tmp_path).tail == tuple(entries(1, 21))
 
 
-def test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records(
+def test_wal_recovery_durably_truncates_a_torn_tail_before_new_appends(
     tmp_path: Path,
 ) -> None:
     """The cut is durable before the next record, which may be shorter than the torn one."""
@@ -92,7 +92,7 @@ def test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_reco
 @pytest.mark.proof
 @pytest.mark.parametrize("with_zeros", [True, False])
 @pytest.mark.parametrize("ahead_bytes", [0, 1, 250, 340, 350, 360, 366, 367, 370, 382, 383, 400])
-def test_open_when_any_sectors_of_the_last_write_arrived_then_the_record_is_there_or_not(
+def test_torn_last_wal_record_is_recovered_whole_or_not_at_all(
     tmp_path: Path, ahead_bytes: int, with_zeros: bool
 ) -> None:
     """Any of its sectors may be on the disk: the record is there or not, and the log always opens.
@@ -129,7 +129,7 @@ def test_open_when_any_sectors_of_the_last_write_arrived_then_the_record_is_ther
     assert outcomes == {2, 3}
 
 
-def test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut(tmp_path: Path) -> None:
+def test_wal_recovery_drops_a_last_record_with_an_unwritten_sector(tmp_path: Path) -> None:
     """The sectors of one write may arrive in any order.
 
     The missing ones are zeros (etcd's rule).
@@ -162,7 +162,7 @@ def test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut(tmp_p
         recover(tmp_path)
 
 
-def test_open_when_zeros_stand_for_a_header_then_only_a_crash_may_explain_them(
+def test_wal_recovery_accepts_a_zeroed_header_only_if_a_crash_explains_it(
     tmp_path: Path,
 ) -> None:
     """A crash takes the header's whole sector, and leaves no whole record after it."""
@@ -185,7 +185,7 @@ def test_open_when_zeros_stand_for_a_header_then_only_a_crash_may_explain_them(
         recover(tmp_path)
 
 
-def test_open_when_a_tear_is_not_at_the_end_of_the_log_then_refused(tmp_path: Path) -> None:
+def test_wal_recovery_refuses_a_torn_segment_that_is_not_the_last(tmp_path: Path) -> None:
     """Only the last segment was being written. The earlier ones were complete."""
     write_log(tmp_path, *([item] for item in entries(1, 20)), segment_bytes_max=300)
     segment = segments(tmp_path)[1]
@@ -222,7 +222,7 @@ def test_open_when_a_tear_is_not_at_the_end_of_the_log_then_refused(tmp_path: Pa
     ],
     ids=["entries", "replacement", "vote"],
 )
-def test_open_when_a_segment_lost_its_last_record_then_refused(
+def test_wal_recovery_refuses_an_earlier_segment_that_lost_its_last_record(
     tmp_path: Path,
     lost: tuple[HardState | None, list[Entry]],
     after: tuple[HardState | None, list[Entry]],
@@ -244,7 +244,7 @@ def test_open_when_a_segment_lost_its_last_record_then_refused(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("segment_bytes_max", [64 << 20, 150])
-def test_open_when_any_byte_is_flipped_then_refused(tmp_path: Path, segment_bytes_max: int) -> None:
+def test_wal_recovery_detects_any_flipped_byte(tmp_path: Path, segment_bytes_max: int) -> None:
     """No wrong byte in any file passes as what was written."""
     write_log(
         tmp_path, entries(1, 2), [entry(3)], entries(4, 6), segment_bytes_max=segment_bytes_max
@@ -267,7 +267,7 @@ def test_open_when_any_byte_is_flipped_then_refused(tmp_path: Path, segment_byte
 
 
 @pytest.mark.proof
-def test_open_when_any_byte_is_flipped_beside_zeros_then_never_a_wrong_entry(
+def test_flipped_byte_near_zeros_never_makes_the_wal_return_a_wrong_entry(
     tmp_path: Path,
 ) -> None:
     """A last record with a sector of zeros may look torn. What follows it may be a torn tail."""
@@ -287,7 +287,7 @@ def test_open_when_any_byte_is_flipped_beside_zeros_then_never_a_wrong_entry(
         segment.write_bytes(data)
 
 
-def test_open_when_a_segment_is_missing_then_refused(tmp_path: Path) -> None:
+def test_wal_recovery_refuses_a_log_with_a_missing_segment(tmp_path: Path) -> None:
     """Segments have numbers, so one can't disappear from the middle unnoticed.
 
     One at the front may have been dropped. The saved state tells whether it was.
@@ -302,7 +302,7 @@ def test_open_when_a_segment_is_missing_then_refused(tmp_path: Path) -> None:
     assert recover(tmp_path).last_index == 20
 
 
-def test_open_when_a_segment_has_another_name_then_refused(tmp_path: Path) -> None:
+def test_wal_recovery_refuses_a_renamed_segment(tmp_path: Path) -> None:
     """A segment's header repeats its name, so files can't change places."""
     write_log(tmp_path, entries(1, 3))
     segment = segments(tmp_path)[0]
@@ -314,7 +314,9 @@ def test_open_when_a_segment_has_another_name_then_refused(tmp_path: Path) -> No
         renamed.rename(segment)
 
 
-def test_open_when_whole_records_make_no_log_then_refused(tmp_path: Path) -> None:
+def test_wal_recovery_refuses_well_formed_records_that_break_raft_invariants(
+    tmp_path: Path,
+) -> None:
     """Right checksums are not enough. There must be no gap, no falling term and no second vote."""
     wrong = [
         (None, [entry(5, term=2)]),
@@ -340,7 +342,7 @@ def test_open_when_whole_records_make_no_log_then_refused(tmp_path: Path) -> Non
     assert recover(tmp_path).last_index == 3
 
 
-def test_open_when_a_segments_vote_is_no_text_then_refused(tmp_path: Path) -> None:
+def test_wal_recovery_refuses_a_segment_header_with_an_undecodable_vote(tmp_path: Path) -> None:
     """A right checksum over nonsense gets the same error as all other damage (found by fuzzing)."""
     write_log(tmp_path, entries(1, 2))
     segment = segments(tmp_path)[0]
@@ -354,7 +356,7 @@ def test_open_when_a_segments_vote_is_no_text_then_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("version", "fields_bytes"), [(1, 16), (3, 100)])
-def test_open_when_written_by_another_version_then_says_to_use_that(
+def test_wal_of_another_format_version_is_refused_with_advice_to_run_that_version(
     tmp_path: Path, version: int, fields_bytes: int
 ) -> None:
     """An unknown format is no damage. Nobody should throw the data away for it."""
@@ -373,7 +375,7 @@ def test_open_when_written_by_another_version_then_says_to_use_that(
         recover(tmp_path)
 
 
-def test_open_when_an_entry_is_of_a_later_kind_then_says_to_use_that_version(
+def test_wal_entry_of_an_unknown_kind_is_reported_as_a_version_mismatch(
     tmp_path: Path,
 ) -> None:
     """Its checksum is right, so it is no damage."""

@@ -239,7 +239,7 @@ class LogMachine(RuleBasedStateMachine):
 @pytest.mark.parametrize(
     ("segment_bytes_max", "keep_dropped"), [(400, False), (4000, False), (100, True)]
 )
-def test_log_when_used_in_any_way_then_it_equals_a_plain_list(
+def test_wal_matches_a_list_model_under_random_operations_and_power_losses(
     segment_bytes_max: int, keep_dropped: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Appends, replacements, restarts and power losses in any order (hypothesis prints them)."""

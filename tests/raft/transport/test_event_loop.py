@@ -32,7 +32,7 @@ def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
     assert not failures
 
 
-def test_wake_when_it_comes_at_any_point_of_an_iteration_then_another_iteration_follows(
+def test_event_loop_never_loses_a_wakeup(
     loop: EventLoop,
 ) -> None:
     """Otherwise the work would wait for the next message, for seconds perhaps."""
@@ -53,7 +53,7 @@ def test_wake_when_it_comes_at_any_point_of_an_iteration_then_another_iteration_
             assert has_seen.wait_for(lambda: seen == asked, WAIT_TIMEOUT_S), number
 
 
-def test_iteration_when_it_names_a_time_then_the_next_one_comes_by_itself(loop: EventLoop) -> None:
+def test_event_loop_runs_again_after_the_timeout_an_iteration_returns(loop: EventLoop) -> None:
     turns = threading.Semaphore(0)
 
     def on_iteration() -> float:
@@ -66,7 +66,7 @@ def test_iteration_when_it_names_a_time_then_the_next_one_comes_by_itself(loop: 
     assert all(turns.acquire(timeout=WAIT_TIMEOUT_S) for _ in range(10))
 
 
-def test_socket_when_forgotten_then_its_watcher_is_called_no_more(loop: EventLoop) -> None:
+def test_event_loop_stops_calling_the_callback_of_an_unregistered_socket(loop: EventLoop) -> None:
     """Its thread reads by itself from then on, and may close it."""
     ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
@@ -88,7 +88,7 @@ def test_socket_when_forgotten_then_its_watcher_is_called_no_more(loop: EventLoo
         assert not heard.acquire(blocking=False)
 
 
-def test_socket_when_watched_for_its_end_then_what_it_brings_before_is_no_end(
+def test_hangup_callback_fires_on_half_close_but_not_on_incoming_data(
     loop: EventLoop,
 ) -> None:
     """A client that waits may send its next requests meanwhile, and still be there."""
@@ -114,7 +114,7 @@ def test_socket_when_watched_for_its_end_then_what_it_brings_before_is_no_end(
         assert ours.recv(1) == b"x"
 
 
-def test_peer_when_more_clients_are_ready_than_an_iteration_takes_then_it_is_read_in_the_first(
+def test_event_loop_reads_peer_sockets_even_when_flooded_by_clients(
     loop: EventLoop,
 ) -> None:
     with ExitStack() as stack:
@@ -131,7 +131,7 @@ def test_peer_when_more_clients_are_ready_than_an_iteration_takes_then_it_is_rea
     assert calls[: calls.index("iteration")].count("peer") == 1
 
 
-def test_close_when_a_socket_has_brought_something_then_it_is_taken_in_before(
+def test_event_loop_handles_readable_sockets_before_closing(
     loop: EventLoop,
 ) -> None:
     """Who waits for an answer gets it, or the end of the connection."""
@@ -147,7 +147,7 @@ def test_close_when_a_socket_has_brought_something_then_it_is_taken_in_before(
         assert heard == [b"x"]
 
 
-def test_socket_when_watched_after_the_end_then_a_last_iteration_handles_it(
+def test_socket_registered_on_a_closed_event_loop_still_gets_its_callback(
     loop: EventLoop,
 ) -> None:
     """A thread that is about to sleep until something comes would sleep for ever."""
@@ -161,7 +161,7 @@ def test_socket_when_watched_after_the_end_then_a_last_iteration_handles_it(
     assert calls == ["watcher", "turn"]
 
 
-def test_iteration_when_it_is_held_up_then_another_thread_takes_over(loop: EventLoop) -> None:
+def test_another_thread_takes_over_a_blocked_event_loop(loop: EventLoop) -> None:
     held, go_on, left, turned = (threading.Event() for _ in range(4))
     takes_back: list[bool] = []
 
@@ -189,7 +189,7 @@ def test_iteration_when_it_is_held_up_then_another_thread_takes_over(loop: Event
     assert takes_back == [False], "two threads would turn at once"
 
 
-def test_error_in_a_watcher_is_fatal() -> None:
+def test_error_in_a_socket_callback_is_fatal() -> None:
     """The node counts on this thread."""
     failed = threading.Event()
     loop = EventLoop(lambda error: failed.set(), REAL_CLOCK)
@@ -209,7 +209,7 @@ def test_error_in_a_watcher_is_fatal() -> None:
         loop.close()
 
 
-def test_timers_run_once_in_the_order_of_their_last_times() -> None:
+def test_event_loop_timers_fire_once_in_deadline_order_after_rescheduling() -> None:
     loop, calls = ManualLoop(SteppedClock()), []
     now_s = loop.clock.now_s()
     timers = [loop.call_at(now_s + n, partial(calls.append, n)) for n in range(5)]
@@ -223,7 +223,7 @@ def test_timers_run_once_in_the_order_of_their_last_times() -> None:
     assert calls == [2, 0, 3]
 
 
-def test_timer_and_step_of_another_thread_wake_the_loop(loop: EventLoop) -> None:
+def test_timer_or_step_scheduled_from_another_thread_wakes_the_event_loop(loop: EventLoop) -> None:
     runs = threading.Semaphore(0)
     loop.steps, loop.on_iteration = [Step(loop, runs.release)], loop.run_steps
     loop.call_at(1e12, runs.release)
@@ -236,7 +236,7 @@ def test_timer_and_step_of_another_thread_wake_the_loop(loop: EventLoop) -> None
         assert runs.acquire(timeout=WAIT_TIMEOUT_S)
 
 
-def test_steps_run_only_if_scheduled_and_keep_their_places() -> None:
+def test_event_loop_runs_only_scheduled_steps_in_their_fixed_order() -> None:
     loop, calls = ManualLoop(SteppedClock()), []
     first, idle, last = (Step(loop, partial(calls.append, name)) for name in "aiz")
     middle = Step(loop, lambda: (first.schedule(), last.schedule(), last.schedule()))
@@ -249,7 +249,7 @@ def test_steps_run_only_if_scheduled_and_keep_their_places() -> None:
     assert calls == ["z", "a"]
 
 
-def test_run_steps_then_only_later_requests_count(loop: EventLoop) -> None:
+def test_running_event_loop_steps_clears_earlier_wakeup_requests(loop: EventLoop) -> None:
     loop.schedule_iteration()
 
     loop.run_steps()
@@ -259,7 +259,7 @@ def test_run_steps_then_only_later_requests_count(loop: EventLoop) -> None:
     assert loop._is_due
 
 
-def test_callback_when_it_holds_the_loop_then_is_logged_by_name_without_its_arguments(
+def test_slow_event_loop_callback_is_logged_by_name_without_its_arguments(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "raft.transport.event_loop")
@@ -278,7 +278,7 @@ def test_callback_when_it_holds_the_loop_then_is_logged_by_name_without_its_argu
     assert caplog.messages == ["slow step=SteppedClock.skip took=0.250"]
 
 
-def test_close_when_its_last_iteration_waits_for_a_thread_that_wakes_it_then_both_end(
+def test_closing_the_event_loop_does_not_deadlock_with_a_thread_waking_it(
     loop: EventLoop,
 ) -> None:
     """That thread holds the core's lock, and has seen the loop sleep just before it ended."""

@@ -131,7 +131,7 @@ def resealed(frame: bytes, change: Callable[[bytearray], None]) -> bytes:
 
 @given(st.permutations(MESSAGES), st.lists(st.integers(1, 60), min_size=1))
 @settings(max_examples=30)
-def test_decoder_fed_in_pieces_of_any_size_gives_the_same_messages(
+def test_frame_decoder_yields_the_same_messages_however_the_stream_is_split(
     sent: list[Message], sizes: list[int]
 ) -> None:
     """TCP may cut the stream anywhere."""
@@ -152,7 +152,7 @@ def test_decoder_fed_in_pieces_of_any_size_gives_the_same_messages(
 
 @pytest.mark.parametrize("piece_bytes", [3, 10_000])
 @pytest.mark.slow
-def test_decoder_fed_a_large_frame_holds_it_at_most_twice(piece_bytes: int) -> None:
+def test_frame_decoder_keeps_at_most_two_copies_of_a_large_frame(piece_bytes: int) -> None:
     """Pieces are joined once, and the data is copied out once. Tiny ones take no extra memory."""
     message = entries_after(0, 0, Entry(1, 1, EntryKind.COMMAND, bytes(100_000)))
     frame, fed = encode_message(CLUSTER, message), decoder()
@@ -198,13 +198,15 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
         (AppendReference(A, B, 4, 7, 3, 5, NO_PAYLOAD, 6, 11), "body is wrong"),
     ],
 )
-def test_decoder_fed_what_no_leader_can_send_refuses_it(lie: Message, message: str) -> None:
+def test_frame_decoder_rejects_messages_that_no_correct_leader_sends(
+    lie: Message, message: str
+) -> None:
     """Core and disk rely on it: a bad sender could fill the memory, or make terms go back."""
     with pytest.raises(FrameError, match=message):
         decode(encode_message(CLUSTER, lie))
 
 
-def test_decoder_fed_a_term_near_the_highest_number_refuses_it() -> None:
+def test_frame_decoder_rejects_a_term_above_the_maximum() -> None:
     """A server that took it over could never stand for election again."""
     assert decode(encode_message(CLUSTER, VoteRequest(A, B, TERM_MAX, 0, 0, False)))
 
@@ -213,7 +215,7 @@ def test_decoder_fed_a_term_near_the_highest_number_refuses_it() -> None:
 
 
 @each_message
-def test_decoder_fed_a_frame_with_a_changed_byte_never_gives_a_message(message: Message) -> None:
+def test_frame_with_a_corrupt_byte_never_decodes_to_a_message(message: Message) -> None:
     """It is refused, or the decoder waits for as many bytes as the frame now claims to have."""
     frame = encode_message(CLUSTER, message)
 
@@ -225,7 +227,7 @@ def test_decoder_fed_a_frame_with_a_changed_byte_never_gives_a_message(message: 
                 assert decode(bytes(changed)) == [], f"byte {position} ^ {mask}"
 
 
-def test_decoder_fed_a_length_of_a_gigabyte_refuses_it_at_once() -> None:
+def test_frame_decoder_rejects_a_gigabyte_length_prefix_at_once() -> None:
     """The length is checked first, so no memory is allocated for it."""
     with pytest.raises(FrameError, match="claims 1073741824 bytes"):
         decode(struct.pack(">I", 1 << 30))
@@ -234,7 +236,7 @@ def test_decoder_fed_a_length_of_a_gigabyte_refuses_it_at_once() -> None:
     assert decode(struct.pack(">I", FRAME_BYTES_MAX)) == []
 
 
-def test_decoder_fed_tls_says_so() -> None:
+def test_frame_decoder_reports_that_the_peer_speaks_tls() -> None:
     """The number of bytes that its first four would claim helps nobody."""
     with pytest.raises(FrameError, match="the other side speaks TLS"):
         decode(bytes.fromhex("160301020001"))
@@ -260,7 +262,7 @@ def set_bytes(position: int, value: bytes) -> Callable[[bytearray], None]:
         (lambda frame: frame.__delitem__(slice(40, None)), "body"),
     ],
 )
-def test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what(
+def test_frame_decoder_error_names_the_invalid_field(
     change: Callable[[bytearray], None], text: str
 ) -> None:
     """The error names the wrong version, cluster, sender, receiver or body."""
@@ -268,7 +270,7 @@ def test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what(
         decode(resealed(encode_message(CLUSTER, MESSAGES[0]), change))
 
 
-def test_decoder_fed_a_frame_of_an_unknown_type_passes_it_over() -> None:
+def test_frame_decoder_skips_a_frame_of_an_unknown_type() -> None:
     """A newer version may send kinds of messages that this one need not know.
 
     Only damage is an error.
@@ -282,7 +284,7 @@ def test_decoder_fed_a_frame_of_an_unknown_type_passes_it_over() -> None:
         decode(unknown[:-1] + b"!")
 
 
-def test_decoder_fed_an_outcome_it_does_not_know_says_so() -> None:
+def test_frame_decoder_rejects_an_unknown_snapshot_outcome() -> None:
     """A number from the network is one of the known ones, or an error."""
     reply = encode_message(CLUSTER, SnapshotReply(A, B, 4, 1, 0, SnapshotOutcome.MORE))
 
@@ -293,7 +295,7 @@ def test_decoder_fed_an_outcome_it_does_not_know_says_so() -> None:
         decode(resealed(reply, set_bytes(len(reply) - 5, b"\x09")))
 
 
-def test_decoder_fed_a_proposal_whose_commands_do_not_fill_it_refuses_it() -> None:
+def test_frame_decoder_rejects_a_proposal_with_inconsistent_command_lengths() -> None:
     """Else a leader would append less than a follower's callers have written, or other bytes."""
     proposal = encode_message(CLUSTER, Proposal(A, B, 4, 1, 2, 3, (b"one", b"two")))
 
@@ -302,7 +304,7 @@ def test_decoder_fed_a_proposal_whose_commands_do_not_fill_it_refuses_it() -> No
             decode(resealed(proposal, change))
 
 
-def test_decoder_fed_a_bad_frame_gives_what_came_before_it_and_nothing_after() -> None:
+def test_frame_decoder_yields_messages_before_a_bad_frame_and_none_after() -> None:
     """After a bad frame, nothing on the connection can be trusted."""
     first, frames = VoteReply(A, B, 1, True, False), decoder()
     good = encode_message(CLUSTER, first)
@@ -316,7 +318,7 @@ def test_decoder_fed_a_bad_frame_gives_what_came_before_it_and_nothing_after() -
         next(frames.messages())
 
 
-def test_encode_message_keeps_the_bytes_of_format_version_3() -> None:
+def test_encoded_message_matches_the_bytes_of_wire_format_version_3() -> None:
     """Nodes of two releases talk to each other. So another layout needs another version number."""
     reply = AppendReply(A, B, 1, True, 2, 3, 4, 5, 6, DiskSpace.LOW)
 
@@ -326,7 +328,7 @@ def test_encode_message_keeps_the_bytes_of_format_version_3() -> None:
     )
 
 
-def test_decode_handshake_of_the_first_version_gives_level_1() -> None:
+def test_handshake_without_a_version_field_decodes_as_the_first_version() -> None:
     """It sends nothing after its name. A name with a digit in it must not look like a level."""
     hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node 2", "h", 1))
     start, end = hello.index(b"node 2"), hello.index(b"\0" + b"1 0.1.0", 40)
@@ -343,7 +345,7 @@ def test_decode_handshake_of_the_first_version_gives_level_1() -> None:
 
 @pytest.mark.proof
 @given(st.text(max_size=40), st.booleans(), st.integers(0, 65535))
-def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
+def test_handshake_round_trips_with_its_text_sanitized_for_logging(
     text: str, lease_reads: bool, port: int
 ) -> None:
     """An unauthenticated peer's text is logged: no line breaks, no control characters, not too long."""
@@ -366,12 +368,14 @@ def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
 @pytest.mark.parametrize(
     ("version", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)]
 )
-def test_hello_without_a_protocol_has_that_of_its_level(version: str, protocol: int) -> None:
+def test_protocol_of_an_old_handshake_is_derived_from_its_feature_level(
+    version: str, protocol: int
+) -> None:
     """Up to version 0.5.0 one number was both. A program's own level says nothing of later ones."""
     assert frames._parse_version_and_auth(version.encode())[0].protocol == protocol
 
 
-def test_chunks_stay_chunks_on_their_way_to_the_leader() -> None:
+def test_forwarded_chunks_are_decoded_as_chunks_and_not_as_commands() -> None:
     """As a command, their bytes would reach the state machine."""
     part = chunks.drop_marker(7)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
@@ -391,7 +395,7 @@ def test_chunks_stay_chunks_on_their_way_to_the_leader() -> None:
         AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.PROTOCOL, b"seven"),), 6, 11),
     ],
 )
-def test_entry_that_no_node_could_apply_is_refused_at_the_port(message: Message) -> None:
+def test_frame_decoder_rejects_a_malformed_chunk_or_protocol_entry(message: Message) -> None:
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
     decoder.feed(encode_message(CLUSTER, message))
 
@@ -400,7 +404,7 @@ def test_entry_that_no_node_could_apply_is_refused_at_the_port(message: Message)
 
 
 @pytest.mark.slow
-def test_entry_when_it_is_as_large_as_allowed_then_a_frame_holds_it() -> None:
+def test_largest_allowed_entry_fits_in_one_frame() -> None:
     """A follower that lags gets it whole."""
     entry = Entry(8, 3, EntryKind.COMMAND, bytes(DATA_BYTES_MAX))
     message = AppendEntries(A, B, 3, 7, 2, (entry,), 6, 11)

@@ -291,7 +291,7 @@ def test_two_links_exchange_messages_of_every_type_both_ways(peers: Peers) -> No
     assert to_b.last_error == ""
 
 
-def test_link_to_a_host_that_can_be_none_goes_on_trying(peers: Peers, heard: Recorder) -> None:
+def test_peer_link_keeps_retrying_an_invalid_host_name(peers: Peers, heard: Recorder) -> None:
     """A name like that may have got into the log. It must not end every node that reads it."""
     tried: list[tuple[str, int]] = []
 
@@ -306,7 +306,9 @@ def test_link_to_a_host_that_can_be_none_goes_on_trying(peers: Peers, heard: Rec
     assert not any(event[0] == "fatal" for event in heard.events)
 
 
-def test_link_with_a_full_queue_drops_the_oldest(peers: Peers, heard: Recorder) -> None:
+def test_peer_link_with_a_full_queue_drops_the_oldest_messages(
+    peers: Peers, heard: Recorder
+) -> None:
     """Raft bears loss, and the newest message is worth most. So memory stays bounded."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
@@ -318,7 +320,7 @@ def test_link_with_a_full_queue_drops_the_oldest(peers: Peers, heard: Recorder) 
     heard.wait_for_messages(*(vote(n) for n in range(44, QUEUE_MESSAGES_MAX + 44)))
 
 
-def test_app_messages_when_they_wait_then_raft_messages_pass_and_they_are_bounded(
+def test_raft_messages_overtake_a_bounded_queue_of_application_messages(
     peers: Peers, heard: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A flood of them must not hold up the leader's heartbeats, nor fill the memory."""
@@ -338,7 +340,7 @@ def test_app_messages_when_they_wait_then_raft_messages_pass_and_they_are_bounde
     )
 
 
-def test_app_message_when_the_peer_runs_the_first_version_then_it_gets_none(
+def test_application_messages_are_not_sent_to_a_peer_of_the_first_version(
     peers: Peers, heard: Recorder
 ) -> None:
     """That version cuts the connection at a frame that it does not know."""
@@ -352,7 +354,7 @@ def test_app_message_when_the_peer_runs_the_first_version_then_it_gets_none(
     heard.wait_for_messages(vote(1), vote(2))
 
 
-def test_link_that_is_down_drops_what_is_posted(peers: Peers, heard: Recorder) -> None:
+def test_peer_link_drops_messages_posted_while_it_is_down(peers: Peers, heard: Recorder) -> None:
     """After a reconnection it would be old news."""
     listener = peers.listener(heard)
     link = peers.link(listener.address[1], heard, start=False)
@@ -367,7 +369,7 @@ def test_link_that_is_down_drops_what_is_posted(peers: Peers, heard: Recorder) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("further", [[], [vote(1)]])
-def test_post_into_a_full_socket_does_not_wait_and_leaves_every_frame_whole(
+def test_sending_into_a_full_peer_socket_neither_blocks_nor_interleaves_frames(
     peers: Peers, heard: Recorder, further: list[Message]
 ) -> None:
     """If a frame was sent in part, the link's thread finishes it by itself, before the next one."""
@@ -392,7 +394,7 @@ def test_post_into_a_full_socket_does_not_wait_and_leaves_every_frame_whole(
 
 
 @pytest.mark.slow
-def test_frame_that_arrives_in_parts_is_reported_before_it_is_whole(peers: Peers) -> None:
+def test_peer_listener_reports_a_partly_received_frame(peers: Peers) -> None:
     """A long frame may take longer than an election timeout.
 
     The follower must know that its leader lives.
@@ -417,7 +419,7 @@ def stuck_link(peers: Peers, fake: FakePeer, send_timeout_s: float) -> PeerLink:
     return stuck
 
 
-def test_peer_that_stops_reading_holds_nobody_up(peers: Peers, heard: Recorder) -> None:
+def test_peer_that_stops_reading_does_not_block_other_links(peers: Peers, heard: Recorder) -> None:
     """Only its own link's thread waits for it."""
     stuck = stuck_link(peers, peers.fake(), send_timeout_s=3600.0)
     other = peers.link(peers.listener(heard).address[1], heard)
@@ -430,7 +432,7 @@ def test_peer_that_stops_reading_holds_nobody_up(peers: Peers, heard: Recorder) 
     assert stuck.is_up, "it still waits"
 
 
-def test_peer_that_stops_reading_is_cut(peers: Peers) -> None:
+def test_peer_that_stops_reading_is_disconnected_after_the_send_timeout(peers: Peers) -> None:
     """Its link waits no longer than the send time-out."""
     fake = peers.fake()
 
@@ -445,7 +447,7 @@ def test_peer_that_stops_reading_is_cut(peers: Peers) -> None:
 
 
 @pytest.mark.usefixtures("long_pauses")
-def test_idle_link_of_a_peer_that_dies_says_so_at_once(peers: Peers, heard: Recorder) -> None:
+def test_idle_link_reports_a_dead_peer_at_once(peers: Peers, heard: Recorder) -> None:
     """Its connection breaks and its port refuses.
 
     That is evidence, even if there was nothing to send.
@@ -462,7 +464,7 @@ def test_idle_link_of_a_peer_that_dies_says_so_at_once(peers: Peers, heard: Reco
     assert heard.events.count(("dead", B)) == 1
 
 
-def test_peer_whose_port_takes_one_more_connection_while_it_dies_is_called_dead(
+def test_dying_peer_is_reported_dead_even_if_its_port_accepts_one_more_connection(
     peers: Peers, heard: Recorder
 ) -> None:
     """The kernel may close a process's connections before its port."""
@@ -478,7 +480,7 @@ def test_peer_whose_port_takes_one_more_connection_while_it_dies_is_called_dead(
 
 
 @pytest.mark.parametrize(("answers_as", "was_dead"), [(B, False), (C, True)])
-def test_peer_was_dead_only_if_another_process_answers(
+def test_reconnect_reports_a_peer_death_only_if_the_boot_id_changed(
     peers: Peers, heard: Recorder, answers_as: str, was_dead: bool
 ) -> None:
     """A broken connection alone is no evidence, and a restart may be quicker than the first probe."""
@@ -493,7 +495,7 @@ def test_peer_was_dead_only_if_another_process_answers(
 
 
 @pytest.mark.slow
-def test_peer_that_is_silent_is_not_called_dead(peers: Peers, heard: Recorder) -> None:
+def test_silent_peer_is_not_reported_dead(peers: Peers, heard: Recorder) -> None:
     """Its process may be stopped, or the network may drop everything."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
@@ -509,7 +511,7 @@ def test_peer_that_is_silent_is_not_called_dead(peers: Peers, heard: Recorder) -
     assert "in time" in link.last_error or "timed out" in link.last_error
 
 
-def test_peer_that_was_never_reached_is_not_called_dead(peers: Peers, heard: Recorder) -> None:
+def test_peer_that_was_never_reached_is_not_reported_dead(peers: Peers, heard: Recorder) -> None:
     """Perhaps it has not been started yet."""
     tried = threading.Semaphore(0)
 
@@ -525,7 +527,7 @@ def test_peer_that_was_never_reached_is_not_called_dead(peers: Peers, heard: Rec
     assert "refused" in link.last_error
 
 
-def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
+def test_node_that_lost_its_disk_refuses_links_meant_for_its_old_member_id(
     peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Another member answers at the old address, so it is another process."""
@@ -548,7 +550,7 @@ def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
     assert "ERROR" not in caplog.text, "a replacement is routine"
 
 
-def test_link_when_another_node_has_the_address_then_names_it_and_blames_no_disk(
+def test_peer_link_error_names_the_wrong_node_that_answers_at_the_address(
     peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As with stale DNS, after two nodes have swapped their addresses."""
@@ -574,7 +576,7 @@ def test_backoff_doubles_to_its_maximum_with_jitter(failures: int) -> None:
 
 
 @pytest.mark.usefixtures("long_pauses")
-def test_link_kicked_in_its_pause_dials_at_once(peers: Peers, heard: Recorder) -> None:
+def test_redial_now_skips_the_reconnect_backoff(peers: Peers, heard: Recorder) -> None:
     """The peer was heard of, so there is no reason to wait."""
     tried = threading.Semaphore(0)
 
@@ -594,9 +596,7 @@ def test_link_kicked_in_its_pause_dials_at_once(peers: Peers, heard: Recorder) -
 
 
 @pytest.mark.usefixtures("long_pauses")
-def test_link_that_breaks_as_soon_as_it_is_up_redials_once_and_then_pauses(
-    peers: Peers, heard: Recorder
-) -> None:
+def test_flapping_peer_link_redials_once_before_backing_off(peers: Peers, heard: Recorder) -> None:
     """The first probe of the peer is immediate.
 
     But two nodes must not break each other's links in circles.
@@ -620,7 +620,7 @@ def test_link_that_breaks_as_soon_as_it_is_up_redials_once_and_then_pauses(
     heard.wait_for_event("up", B, times=3)
 
 
-def test_link_that_was_connected_to_itself_takes_it_for_a_refusal(
+def test_peer_link_treats_a_tcp_self_connect_as_connection_refused(
     peers: Peers, heard: Recorder
 ) -> None:
     """TCP can do that if nobody listens. It would keep the peer from binding its own port."""
@@ -667,7 +667,7 @@ def test_error_in_a_callback_of_a_link_is_fatal(peers: Peers, heard: Recorder) -
     ],
     ids=["cluster", "copy", "read-mode"],
 )
-def test_caller_that_does_not_belong_gets_the_reason_once(
+def test_reason_for_refusing_a_mismatched_peer_is_logged_once_on_each_side(
     peers: Peers,
     heard: Recorder,
     caplog: pytest.LogCaptureFixture,
@@ -708,7 +708,7 @@ def test_caller_that_does_not_belong_gets_the_reason_once(
     ],
     ids=["http", "1 GB", "80 MiB", "random", "no hello", "refused"],
 )
-def test_garbage_before_a_hello_closes_that_connection_only(
+def test_garbage_before_the_peer_handshake_closes_only_that_connection(
     peers: Peers, heard: Recorder, garbage: bytes
 ) -> None:
     """The next peer is served as usual, and an unauthenticated one gets at most 1 KiB of memory."""
@@ -723,7 +723,7 @@ def test_garbage_before_a_hello_closes_that_connection_only(
     heard.wait_for_event("up", B)
 
 
-def test_connection_that_says_nothing_is_closed_at_the_deadline(
+def test_silent_peer_connection_is_closed_at_the_handshake_deadline(
     peers: Peers, heard: Recorder
 ) -> None:
     """A byte now and then does not help: the deadline is for the whole Hello."""
@@ -735,7 +735,7 @@ def test_connection_that_says_nothing_is_closed_at_the_deadline(
         assert is_closed_by_peer(slow)
 
 
-def test_unauthenticated_peers_beyond_the_limit_push_out_the_oldest_and_not_a_member(
+def test_too_many_unauthenticated_connections_evict_the_oldest_but_no_member(
     peers: Peers, heard: Recorder
 ) -> None:
     """Idle connections neither pile up nor lock the members out."""
@@ -757,7 +757,9 @@ def test_unauthenticated_peers_beyond_the_limit_push_out_the_oldest_and_not_a_me
         assert heard.events.count(("connected", A, A)) == 1
 
 
-def test_peer_that_has_nothing_to_say_stays_connected(peers: Peers, heard: Recorder) -> None:
+def test_idle_peer_connection_has_no_timeout_after_the_handshake(
+    peers: Peers, heard: Recorder
+) -> None:
     """The deadline is only for the handshake. After that, time-outs are Raft's business."""
     listener = peers.listener(heard)
 
@@ -779,7 +781,7 @@ def test_bad_frame_from_a_peer_closes_its_connection(peers: Peers, heard: Record
     heard.wait_for_messages(vote(1))
 
 
-def test_newer_connection_of_a_peer_replaces_the_older_and_is_the_one_that_counts(
+def test_newer_connection_of_a_peer_replaces_the_older_without_a_disconnect_event(
     peers: Peers, heard: Recorder
 ) -> None:
     """If the peer has dialled again, the end of the older connection means nothing."""
@@ -817,9 +819,7 @@ def test_second_process_of_one_member_is_refused_as_long_as_the_first_lives(
     dial(listener, Hello(CLUSTER, A, B, C, False, "node-a")).close()
 
 
-def test_connection_to_a_peer_notices_when_its_machine_is_gone(
-    peers: Peers, heard: Recorder
-) -> None:
+def test_peer_connections_use_tcp_keepalive(peers: Peers, heard: Recorder) -> None:
     """A machine that has lost power closes nothing. So the kernel has to ask now and then."""
     listener = peers.listener(heard, handshake_timeout_s=5.0)
     link = peers.link(listener.address[1], heard)
@@ -861,7 +861,7 @@ def test_port_in_use_is_reported_with_the_address(peers: Peers, heard: Recorder)
 # ---- Closing -----------------------------------------------------------------------------------
 
 
-def test_close_leaves_no_thread_and_no_file_descriptor(heard: Recorder) -> None:
+def test_closing_peer_links_leaks_no_thread_or_file_descriptor(heard: Recorder) -> None:
     """Whether the link was up, dialling, pausing, shaking hands or never started."""
     threads, descriptors = set(threading.enumerate()), sorted(os.listdir("/dev/fd"))
 
@@ -898,7 +898,7 @@ def test_listener_that_is_closed_reports_no_disconnection(peers: Peers, heard: R
     assert heard.events == [("connected", A, A)]
 
 
-def test_closed_link_called_again_does_nothing(peers: Peers, heard: Recorder) -> None:
+def test_calls_on_a_closed_peer_link_do_nothing(peers: Peers, heard: Recorder) -> None:
     """Threads of the node may still hold the link.
 
     Its file descriptors may belong to others now.
@@ -925,7 +925,7 @@ def test_closed_link_called_again_does_nothing(peers: Peers, heard: Recorder) ->
     ids=["silent", "connected", "replaced"],
 )
 @pytest.mark.parametrize("port_refuses", [False, True])
-def test_process_has_ended_only_if_another_one_has_taken_its_place(
+def test_peer_process_counts_as_ended_only_when_a_new_process_replaces_it(
     connected: dict[str, str], is_running: bool | None, port_refuses: bool
 ) -> None:
     """A firewall refuses too, and the process behind it lives."""

@@ -91,7 +91,7 @@ def since(message: Message) -> int:
     return next(level for level, kinds in MESSAGES_BY_PROTOCOL.items() if type(message) in kinds)
 
 
-def test_every_message_has_the_level_that_brought_it() -> None:
+def test_every_message_type_is_assigned_the_protocol_version_that_introduced_it() -> None:
     """Otherwise an older peer would get it, and end the connection again and again."""
     kinds = [kind for brought in MESSAGES_BY_PROTOCOL.values() for kind in brought]
 
@@ -106,7 +106,9 @@ def test_every_message_has_the_level_that_brought_it() -> None:
 @pytest.mark.parametrize(
     "version", sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0"})
 )
-def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, version: str) -> None:
+def test_released_version_decodes_exactly_the_messages_of_its_protocol(
+    tmp_path: Path, version: str
+) -> None:
     """As the same values; and none of the others."""
     directory = older_tree(tmp_path, version)
     # Entries of a kind that a version does not know are not proposed while it is a member.
@@ -128,7 +130,7 @@ def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, versio
 
 
 @pytest.mark.slow
-def test_node_when_the_leaders_version_is_older_then_it_is_not_asked_what_it_can_not_read(
+def test_follower_sends_no_forwarding_query_to_a_leader_too_old_to_decode_it(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower asks after each new connection how far the leader has come with its writes."""

@@ -59,7 +59,7 @@ def peers() -> Iterator[Peers]:
         ((TWO, ONE), (TWO,), True),
     ],
 )
-def test_link_when_both_know_a_secret_then_it_is_up(
+def test_peer_link_comes_up_only_if_both_sides_share_a_secret(
     peers: Peers, listener: Sequence[bytes], caller: Sequence[bytes], is_up: bool
 ) -> None:
     here, there = Recorder(NODE_A), Recorder(NODE_B)
@@ -73,7 +73,9 @@ def test_link_when_both_know_a_secret_then_it_is_up(
         assert not there.messages
 
 
-def test_caller_when_it_does_not_authenticate_then_it_is_refused(peers: Peers) -> None:
+def test_peer_link_without_a_secret_is_refused_by_a_listener_that_requires_one(
+    peers: Peers,
+) -> None:
     """A caller that requires no authentication still has to authenticate itself."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
     port = peers.listener(there, auth=peer_auth(ONE)).address[1]
@@ -81,7 +83,7 @@ def test_caller_when_it_does_not_authenticate_then_it_is_refused(peers: Peers) -
     eventually(lambda: "does not prove" in link.last_error, "the peer is refused")
 
 
-def test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_required() -> None:
+def test_handshake_with_different_secrets_fails_only_if_authentication_is_required() -> None:
     hello, answer = Hello(CLUSTER, A, B, A, False, "a"), Hello(CLUSTER, B, A, B, False, "b")
 
     def listen(sock: socket.socket) -> None:
@@ -101,14 +103,14 @@ def test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_req
             thread.join()
 
 
-def test_listener_when_a_caller_does_not_authenticate_then_it_objects(peers: Peers) -> None:
+def test_peer_listener_rejects_an_unauthenticated_caller(peers: Peers) -> None:
     listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     hello = Hello(CLUSTER, A, NODE_B.member_id, A, False, "a")
     assert "does not prove" in str(listener._rejection_reason(hello, NODE_B))
 
 
 @pytest.mark.parametrize(("protocol", "advice"), [(1, "start version"), (7, "secret")])
-def test_listener_when_an_older_caller_lacks_the_secret_then_blames_its_version_only_if_it_has_none(
+def test_peer_rejection_advises_an_upgrade_only_if_the_caller_predates_secrets(
     peers: Peers, protocol: int, advice: str
 ) -> None:
     listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
@@ -119,7 +121,7 @@ def test_listener_when_an_older_caller_lacks_the_secret_then_blames_its_version_
 
 
 @pytest.mark.parametrize("secrets", [(), (TWO,)])
-def test_link_when_authentication_is_not_required_yet_then_it_is_up_but_unauthenticated(
+def test_peer_link_comes_up_unauthenticated_while_authentication_is_optional(
     peers: Peers, secrets: Sequence[bytes]
 ) -> None:
     """So it is while the nodes of a cluster from before are upgraded."""
@@ -130,7 +132,9 @@ def test_link_when_authentication_is_not_required_yet_then_it_is_up_but_unauthen
     assert not link.is_authenticated
 
 
-def test_link_when_both_speak_tls_then_it_is_up(peers: Peers, tmp_path: Path) -> None:
+def test_tls_peer_listener_accepts_a_tls_link_and_refuses_a_plaintext_one(
+    peers: Peers, tmp_path: Path
+) -> None:
     certificates = Certificates(make_certificates(tmp_path))
     both = PeerAuth(lambda: (ONE,), lambda: True, certificates)
     here, there = Recorder(NODE_A), Recorder(NODE_B)
@@ -141,7 +145,7 @@ def test_link_when_both_speak_tls_then_it_is_up(peers: Peers, tmp_path: Path) ->
     eventually(lambda: plain.last_error, "the link fails")
 
 
-def test_query_when_the_sender_knows_the_secret_then_it_is_answered(peers: Peers) -> None:
+def test_admin_request_is_answered_only_with_the_right_secret(peers: Peers) -> None:
     listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     asked = []
 
@@ -164,7 +168,7 @@ def test_query_when_the_sender_knows_the_secret_then_it_is_answered(peers: Peers
     assert asked == [b"who?"]
 
 
-def test_query_after_a_handshake_that_only_asked_who_listens_is_not_answered(
+def test_admin_request_after_a_discovery_handshake_is_not_answered(
     peers: Peers,
 ) -> None:
     """A member makes such a handshake with whoever is at a new address. That one could pass it on."""
@@ -179,7 +183,7 @@ def test_query_after_a_handshake_that_only_asked_who_listens_is_not_answered(
             receive_admin_frame(sock, FrameType.ADMIN_REPLY, 60.0)
 
 
-def test_proof_that_is_not_ascii_is_only_wrong() -> None:
+def test_non_ascii_handshake_proof_is_an_ordinary_authentication_error() -> None:
     """Any other error would end the node, and an attacker needs no secret for it."""
     hello = Hello(CLUSTER, NODE_A.member_id, NODE_B.member_id, A, False, "a", nonce="1", proof="é")
     for shake_hands in (

@@ -11,7 +11,7 @@ from raft.transport.sockets import listen
 from raft.util.libc import send_nonblocking_macos
 
 
-def test_listen_when_the_name_has_an_address_of_ipv6_only_then_takes_that(
+def test_listen_binds_ipv6_for_a_host_name_with_only_an_ipv6_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A name without a colon in it can be of either kind."""
@@ -22,13 +22,13 @@ def test_listen_when_the_name_has_an_address_of_ipv6_only_then_takes_that(
         assert sock.getsockname()[0] == "::1"
 
 
-def test_connection_to_a_node_sends_small_messages_without_delay() -> None:
+def test_connection_to_a_node_sets_tcp_nodelay() -> None:
     """Else each query between nodes takes 40 ms: it has several."""
     with listen("127.0.0.1", 0) as there, PeerAuth().connect(there.getsockname(), 5) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-def test_send_in_steps_when_nobody_reads_then_sends_what_fits_and_does_not_wait() -> None:
+def test_macos_nonblocking_send_writes_what_fits_without_blocking() -> None:
     """Without a flag for that: macOS ignores it."""
     with (
         listen("127.0.0.1", 0) as port,

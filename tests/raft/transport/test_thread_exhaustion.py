@@ -54,7 +54,7 @@ def no_thread(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.slow
-def test_connection_when_no_thread_is_left_for_it_then_it_alone_is_closed(
+def test_peer_listener_out_of_threads_closes_only_the_new_connection(
     net: Peers, no_thread: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Anybody can dial this port: that must not end a node whose clients took all threads."""
@@ -74,7 +74,7 @@ def test_connection_when_no_thread_is_left_for_it_then_it_alone_is_closed(
 
 
 @pytest.mark.slow
-def test_listener_when_no_thread_is_left_then_it_rests_before_the_next_connection(
+def test_peer_listener_out_of_threads_pauses_before_the_next_accept(
     net: Peers, no_thread: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who dials again and again would otherwise keep it, and the log, as busy as can be."""
@@ -91,7 +91,7 @@ def test_listener_when_no_thread_is_left_then_it_rests_before_the_next_connectio
 
 
 @pytest.mark.slow
-def test_links_when_there_were_no_threads_for_them_then_they_begin_later(
+def test_peer_links_start_once_threads_are_available_again(
     tmp_path: Path, no_thread: list[str]
 ) -> None:
     """Otherwise a follower would hear nothing from its leader until one of the two restarts."""
@@ -105,7 +105,7 @@ def test_links_when_there_were_no_threads_for_them_then_they_begin_later(
         trio.stop()
 
 
-def test_link_when_it_ends_without_having_had_a_thread_then_nothing_of_it_stays(
+def test_stopped_peer_link_that_never_got_a_thread_leaks_no_descriptor(
     net: Peers, no_thread: list[str]
 ) -> None:
     """A member that was removed meanwhile must not leave files open, nor be dialled."""
@@ -127,7 +127,7 @@ def test_link_when_it_ends_without_having_had_a_thread_then_nothing_of_it_stays(
 # ---- The log -----------------------------------------------------------------------------------
 
 
-def test_garbage_when_it_differs_in_numbers_alone_then_it_is_logged_once(
+def test_bad_handshakes_that_differ_only_in_numbers_are_logged_once(
     net: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise an unauthenticated peer that sends a length on each connection fills the log's disk."""

@@ -52,7 +52,7 @@ def pair(files: TlsFiles) -> Iterator[tuple[TlsSocket, TlsSocket]]:
 
 
 @pytest.mark.slow
-def test_data_when_both_sides_send_at_once_then_all_of_it_arrives(
+def test_tls_socket_delivers_all_data_when_both_sides_send_at_once(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     """Two threads use each socket: one sends while the other receives."""
@@ -74,7 +74,7 @@ def test_data_when_both_sides_send_at_once_then_all_of_it_arrives(
     assert [bytes(each) for each in received] == data[::-1]
 
 
-def test_data_when_the_other_side_reads_slowly_then_it_can_be_sent_in_parts(
+def test_nonblocking_tls_send_to_a_slow_reader_loses_no_data(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     """Whoever must not wait gets the rest back, and sends it later: nothing is lost or doubled."""
@@ -94,7 +94,7 @@ def test_data_when_the_other_side_reads_slowly_then_it_can_be_sent_in_parts(
     assert refusals
 
 
-def test_send_when_the_kernel_takes_more_than_a_chunk_then_it_goes_on_up_to_a_limit(
+def test_nonblocking_tls_send_writes_several_chunks_up_to_a_limit(
     pair: tuple[TlsSocket, TlsSocket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A reply that is sent in part needs another thread for the rest."""
@@ -107,7 +107,7 @@ def test_send_when_the_kernel_takes_more_than_a_chunk_then_it_goes_on_up_to_a_li
     assert SocketReader(64 * 1024).receive(client) == data[:2000]
 
 
-def test_receiver_when_it_is_woken_then_it_leaves_nothing_behind(
+def test_tls_receive_leaves_no_decrypted_bytes_buffered(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     """No poll would tell of bytes that are decrypted already."""
@@ -122,7 +122,7 @@ def test_receiver_when_it_is_woken_then_it_leaves_nothing_behind(
         SocketReader(64 * 1024).receive(client)
 
 
-def test_end_when_the_other_side_is_gone_then_both_ways_of_receiving_say_so(
+def test_tls_socket_reports_eof_after_the_other_side_closes(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     server, client = pair
@@ -133,7 +133,7 @@ def test_end_when_the_other_side_is_gone_then_both_ways_of_receiving_say_so(
     assert SocketReader(100).receive(client) == b""
 
 
-def test_caller_when_its_certificate_is_of_another_authority_then_it_is_refused(
+def test_tls_server_refuses_a_client_certificate_of_another_authority(
     files: TlsFiles, tmp_path: Path
 ) -> None:
     other = Certificates(make_certificates(tmp_path))
@@ -153,7 +153,7 @@ def test_caller_when_its_certificate_is_of_another_authority_then_it_is_refused(
         thread.join()
 
 
-def test_certificate_when_the_new_files_have_the_time_and_size_of_the_old_then_it_is_renewed(
+def test_certificate_is_reloaded_even_if_mtime_and_size_are_unchanged(
     tmp_path: Path,
 ) -> None:
     """As files that a tool copies with their times, or that have none of their own."""
@@ -171,7 +171,7 @@ def test_certificate_when_the_new_files_have_the_time_and_size_of_the_old_then_i
     assert certificates.server_context() is not before
 
 
-def test_certificate_when_an_editor_has_put_a_mark_before_it_then_it_is_read(
+def test_certificate_with_a_utf8_bom_is_accepted(
     tmp_path: Path,
 ) -> None:
     files = make_certificates(tmp_path)
@@ -191,7 +191,7 @@ def test_certificate_when_an_editor_has_put_a_mark_before_it_then_it_is_read(
         *(("node-key.pem", "another's"), ("ca.pem", "half")),
     ],
 )
-def test_certificate_when_a_file_is_broken_then_the_one_from_before_is_used(
+def test_old_certificate_stays_in_use_while_a_new_tls_file_is_broken(
     tmp_path: Path, name: str, content: str
 ) -> None:
     """Files that are copied over a network are like that for a moment, and people make mistakes."""
@@ -232,7 +232,7 @@ def test_certificate_when_a_file_is_broken_then_the_one_from_before_is_used(
     ],
     ids=["in its life", "forgotten", "expired", "short-lived", "the clock is behind"],
 )
-def test_certificate_when_nodes_will_refuse_it_then_says_so_before(
+def test_certificate_alarm_reports_an_expiring_expired_or_not_yet_valid_certificate(
     tmp_path: Path, lasts: timedelta, age: timedelta, trouble: str
 ) -> None:
     began = datetime.now(UTC) - age
@@ -272,7 +272,7 @@ def _key_as(
         ("authority", "cut off", "holds no certificate that can be used"),
     ],
 )
-def test_file_when_it_is_unusable_then_the_message_names_it_and_the_cause(
+def test_error_for_an_unusable_tls_file_names_the_file_and_the_cause(
     files: TlsFiles, tmp_path: Path, name: str, mistake: str, cause: str
 ) -> None:
     """At the start, and when the file changes under a running node."""
@@ -314,7 +314,7 @@ def _connect(
             return *called.result(), server.has_certificate
 
 
-def test_session_when_a_client_resumes_it_then_its_certificate_still_counts_until_it_expires(
+def test_resumed_tls_session_keeps_its_client_certificate_until_that_expires(
     files: TlsFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificates = Certificates(files)
@@ -330,7 +330,7 @@ def test_session_when_a_client_resumes_it_then_its_certificate_still_counts_unti
         _connect(context, caller, session)
 
 
-def test_session_when_it_began_without_a_certificate_then_it_is_not_resumed_where_one_is_needed(
+def test_tls_session_without_a_certificate_cannot_resume_where_one_is_required(
     files: TlsFiles,
 ) -> None:
     certificates = Certificates(files)
@@ -344,7 +344,7 @@ def test_session_when_it_began_without_a_certificate_then_it_is_not_resumed_wher
         _connect(certificates.server_context(ssl.CERT_REQUIRED), caller, session)
 
 
-def test_node_when_it_dials_another_then_it_gets_no_ticket(files: TlsFiles) -> None:
+def test_tls_connection_between_nodes_gets_no_session_ticket(files: TlsFiles) -> None:
     certificates = Certificates(files)
 
     session, *_ = _connect(certificates.server_context(), certificates.client_context())
@@ -352,7 +352,7 @@ def test_node_when_it_dials_another_then_it_gets_no_ticket(files: TlsFiles) -> N
     assert session is None or not session.has_ticket
 
 
-def test_certificate_when_its_renewal_has_failed_then_its_expiry_is_still_reported(
+def test_certificate_expiry_is_still_reported_after_a_failed_reload(
     tmp_path: Path,
 ) -> None:
     now = datetime.now(UTC)

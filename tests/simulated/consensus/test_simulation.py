@@ -213,7 +213,7 @@ def test_simulation_reaches_every_branch_of_the_default_replication_policy(
 
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_simulation_of_many_seeds_brings_about_whatever_can_happen(histories: Histories) -> None:
+def test_simulation_seeds_cover_every_expected_event(histories: Histories) -> None:
     happened: Counter[str] = Counter()
     for history in [histories(seed) for seed in SEEDS]:
         happened += history.get()
@@ -225,7 +225,7 @@ def test_simulation_of_many_seeds_brings_about_whatever_can_happen(histories: Hi
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", sample([5, 161], every=2, offset=1))
-def test_simulation_of_one_seed_gives_one_history(seed: int) -> None:
+def test_simulation_is_deterministic_for_a_given_seed(seed: int) -> None:
     """A failure can be replayed in another process: nothing depends on the order of a set."""
     command = [sys.executable, "-m", "tests.simulated.consensus", "--seed", str(seed)]
     histories = {

@@ -54,7 +54,7 @@ class WatchedCluster:
 
 
 @simulated
-def test_idle_cluster_rests_but_keeps_its_primary_and_compares_its_states():
+def test_idle_cluster_slows_its_periodic_work_but_keeps_its_primary_and_hash_checks():
     watched = WatchedCluster()
     primary = watched.services[watched.primary].node
     rates_max = {
@@ -95,7 +95,7 @@ def test_keys_of_an_idle_cluster_expire_within_a_tick():
 
 
 @simulated
-def test_crons_resume_within_a_tick_of_any_activity():
+def test_periodic_tasks_of_an_idle_node_resume_within_a_tick_of_any_activity():
     watched = WatchedCluster()
     node, ticks = watched.secondaries[0], []
     service = watched.services[node]
@@ -140,7 +140,7 @@ def test_idle_node_stops_without_waiting_for_a_sleeping_thread():
     assert time.monotonic() - began_s < 0.5
 
 
-def test_rate_is_not_diluted_by_the_rare_samples_of_an_idle_time():
+def test_rate_meter_is_not_diluted_by_samples_from_an_idle_period():
     clock = SteppedClock()
     meter = RateMeter(clock)
 

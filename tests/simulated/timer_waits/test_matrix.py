@@ -95,5 +95,5 @@ def failures(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[st
 
 
 @pytest.mark.parametrize("cell", all_pairs(CELLS), ids=str)
-def test_client_is_served_without_a_timer(failures: Mapping[str, str], cell: Cell) -> None:
+def test_no_client_request_waits_for_a_timer(failures: Mapping[str, str], cell: Cell) -> None:
     report(failures[str(cell)])

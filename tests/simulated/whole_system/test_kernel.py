@@ -1021,7 +1021,7 @@ def seen_in_namespaces() -> dict[str, list]:
 
 
 @pytest.mark.parametrize("name", OBSERVATIONS)
-def test_model_behaves_as_linux(name, simulator, request):  # noqa: F811
+def test_simulated_kernel_behaves_like_linux(name, simulator, request):  # noqa: F811
     in_namespaces = name in NAMESPACED
     linux = request.getfixturevalue("seen_in_namespaces")[name] if in_namespaces else observe(name)
 

@@ -72,7 +72,7 @@ def collect_failures() -> list:
 
 @pytest.mark.parametrize("slowdown", [0, 1, 5])
 @simulated
-def test_work_takes_time_in_proportion_to_the_slowdown(slowdown):
+def test_simulated_cpu_time_scales_with_the_slowdown_factor(slowdown):
     times_s = []
 
     def main() -> None:
@@ -86,7 +86,7 @@ def test_work_takes_time_in_proportion_to_the_slowdown(slowdown):
 
 
 @simulated
-def test_work_delays_the_threads_of_its_process_and_no_other_process():
+def test_simulated_cpu_work_delays_only_threads_of_the_same_process():
     pauses_s = {}
 
     def main() -> None:
@@ -105,7 +105,7 @@ def test_work_delays_the_threads_of_its_process_and_no_other_process():
 
 
 @simulated
-def test_killed_thread_runs_no_finally_but_its_socket_is_closed():
+def test_simulated_kill_closes_sockets_without_running_finally_blocks():
     steps = []
 
     def main() -> None:
@@ -127,7 +127,7 @@ def test_killed_thread_runs_no_finally_but_its_socket_is_closed():
 
 
 @simulated
-def test_frozen_process_answers_only_after_the_thaw_although_its_kernel_takes_the_request():
+def test_frozen_simulated_process_accepts_a_request_but_answers_only_when_resumed():
     program = start(echo)
     time.sleep(1)
     program.freeze()
@@ -162,7 +162,7 @@ def race() -> tuple[list[int], str]:
     return order, kernel.trace.hexdigest()
 
 
-def test_seed_decides_the_interleaving_and_the_trace(simulator):  # noqa: F811
+def test_simulator_seed_determines_the_thread_interleaving(simulator):  # noqa: F811
     first, other, again = (simulator.run(race, seed=seed) for seed in (1, 2, 1))
 
     assert again == first
@@ -190,7 +190,7 @@ def test_inverted_lock_order_is_reported_without_a_deadlock():
 
 
 @simulated
-def test_inverted_order_with_a_timeout_is_not_reported():
+def test_inverted_lock_order_with_a_timeout_is_not_reported():
     first, second = Lock("a.py:1"), Lock("b.py:2")
     with first, second:
         pass
@@ -206,13 +206,13 @@ def invert_locks() -> None:
             pass
 
 
-def test_report_of_the_kernel_fails_the_test_and_names_the_seed(simulator):  # noqa: F811
+def test_simulator_violation_fails_the_test_and_names_the_seed(simulator):  # noqa: F811
     with pytest.raises(pytest.fail.Exception, match=r"(?s)lock order.*SEED=7 replays"):
         simulator.run(invert_locks, seed=7)
 
 
 @simulated
-def test_locked_method_is_reported_unless_its_own_thread_holds_the_lock():
+def test_simulator_reports_a_locked_method_called_without_holding_its_lock():
     failures = collect_failures()
     core = SimpleNamespace(membership=SimpleNamespace(voters=()))
     core.detector = SimpleNamespace(is_silent=None)
@@ -233,7 +233,7 @@ def test_locked_method_is_reported_unless_its_own_thread_holds_the_lock():
 # ---- The product -------------------------------------------------------------------------------
 
 
-def test_product_knows_nothing_of_the_simulator():
+def test_production_code_never_mentions_the_simulator():
     """The word greenlet may stand in its comments: the client library supports gevent."""
     telltale = re.compile(
         r"(import|from) greenlet|[\"']greenlet|simulat|whole_system", re.IGNORECASE

@@ -58,7 +58,7 @@ SEARCHES = {
 
 
 @pytest.mark.parametrize("name", sample(SEARCHES, every=len(SEARCHES)))
-def test_mutant_is_caught(name: str) -> None:
+def test_simulator_catches_each_mutant(name: str) -> None:
     """Any change of the product gives a seed other interleavings, so further seeds follow the first."""
     search, check = SEARCHES[name]
 
@@ -73,7 +73,7 @@ def test_mutant_is_caught(name: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("search", sorted({search for search, _ in SEARCHES.values()}))
-def test_first_seed_of_a_search_passes_without_a_mutant(search: str) -> None:
+def test_mutant_search_raises_no_false_alarm_on_unmutated_code(search: str) -> None:
     """A false alarm would catch any mutant."""
     done = run_simulator(f"{search} --length full --no-shrink")
 

@@ -223,7 +223,7 @@ RECIPES = {
     ids=", ".join,
 )
 @simulated
-def test_recipe_leads_back_to_a_healthy_cluster(cell: list[str]) -> None:
+def test_each_disaster_recovery_recipe_restores_a_healthy_cluster(cell: list[str]) -> None:
     recipe, founding, user_source = cell
     story = Story(founding, user_source)
 
@@ -234,7 +234,9 @@ def test_recipe_leads_back_to_a_healthy_cluster(cell: list[str]) -> None:
 
 @pytest.mark.parametrize("directive", ["user app on >secret +get", "aclfile {users}"])
 @simulated
-def test_survivor_that_began_as_a_single_redis_gives_a_backup(directive: str) -> None:
+def test_backup_works_from_a_lone_surviving_node_first_started_from_a_redis_conf(
+    directive: str,
+) -> None:
     cluster = Cluster()
     first, *others = (cluster.add_node("--max-log=1MiB") for _ in range(3))
     users = first.write_file("users.acl", "user app on >secret +get")

@@ -82,7 +82,7 @@ def run_ci_seed(seed: int, flags: str = "--no-shrink"):
 
 
 @pytest.mark.parametrize("seed", CI_SEEDS)
-def test_seed_passes(seed: int) -> None:
+def test_whole_system_simulation_passes_for_each_ci_seed(seed: int) -> None:
     done = run_ci_seed(seed)
 
     assert done.returncode == 0, done.stdout
@@ -98,7 +98,7 @@ def test_backups_go_on_after_a_restore_on_small_disks() -> None:
     assert done.returncode == 0, done.stdout
 
 
-def test_seeds_of_ci_have_every_workload_and_fault() -> None:
+def test_ci_seeds_cover_every_workload_and_fault() -> None:
     """A part that does not fit its seed's setup would drop out in silence."""
     plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
 
@@ -117,7 +117,7 @@ def test_seed_of_ci_catches_a_planted_bug(name: str) -> None:
     assert re.search(rf'^FAILED check "({check})", at ', done.stdout, re.MULTILINE), done.stdout
 
 
-def test_seed_gives_the_same_trace_again() -> None:
+def test_simulator_seed_replays_with_the_same_trace() -> None:
     """The second time it runs in another process, at other addresses, and as a replay does."""
     first, again = (run_simulator(f"--seed 1009 {flag}") for flag in ("--no-shrink", "--log"))
 
@@ -125,7 +125,7 @@ def test_seed_gives_the_same_trace_again() -> None:
     assert traces_in(again.stdout) == traces_in(first.stdout)
 
 
-def test_each_limit_names_a_section_of_the_manual() -> None:
+def test_each_known_limit_in_the_simulator_links_to_a_section_of_the_manual() -> None:
     for limit in Limit:
         page, _, anchor = limit.section.partition("#")
         assert anchor in anchors((ROOT / page).read_text()), limit
@@ -133,7 +133,7 @@ def test_each_limit_names_a_section_of_the_manual() -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
+def test_forty_simulator_seeds_pass_and_call_75_percent_of_each_packages_functions() -> None:
     done = run_simulator("--seed 1 --count 40 --reach --no-shrink")
 
     counts = re.findall(r"^kvstore/(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE)
@@ -153,7 +153,7 @@ def test_forty_seeds_pass_and_call_three_quarters_of_each_package() -> None:
 
 
 @pytest.mark.exhaustive
-def test_planted_bug_gives_a_shrunk_history_of_one_screen_and_the_command_that_replays_it() -> None:
+def test_simulator_reports_a_planted_bug_with_a_short_history_and_a_replay_command() -> None:
     """With several jobs, the machine's load would decide which seed fails first."""
     done = run_simulator("--count 8 --jobs 1 -x --only orders,kill --mutant resent-without-resume")
 
@@ -166,7 +166,7 @@ def test_planted_bug_gives_a_shrunk_history_of_one_screen_and_the_command_that_r
     assert report[-3] in replay.stdout
 
 
-def test_unknown_kind_of_part_is_refused_with_the_kinds_that_exist() -> None:
+def test_simulator_rejects_an_unknown_workload_name_and_lists_the_valid_ones() -> None:
     done = run_simulator("--only job")
 
     assert done.returncode == 2
@@ -174,7 +174,7 @@ def test_unknown_kind_of_part_is_refused_with_the_kinds_that_exist() -> None:
     assert "jobs" in done.stdout
 
 
-def test_part_that_the_seed_lacks_is_refused() -> None:
+def test_simulator_rejects_a_part_number_that_the_seed_does_not_have() -> None:
     """Or a mistyped replay would pass, like a bug that is fixed."""
     done = run_simulator("--seed 1 --parts 99")
 

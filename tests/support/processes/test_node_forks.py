@@ -33,7 +33,7 @@ def run_id(cluster: Cluster, node_id: str) -> bytes:
         return client.ask("INFO", "server").partition(b"run_id:")[2].split()[0]
 
 
-def test_forks_have_their_own_command_line_session_run_id_and_exit_status() -> None:
+def test_forked_node_has_its_own_command_line_run_id_and_exit_status() -> None:
     with Cluster(*SHORT_TIMERS, nodes=2) as cluster:
         processes = [cluster.process(node_id) for node_id in cluster.node_ids]
         parents = {process.ppid() for process in processes}
@@ -54,14 +54,16 @@ def test_forks_have_their_own_command_line_session_run_id_and_exit_status() -> N
         assert not forked.is_running()
 
 
-def test_node_in_another_environment_is_started_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_with_different_environment_variables_is_spawned_instead_of_forked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("PYTHONHASHSEED", "70")
 
     with Cluster(nodes=1) as cluster:
         assert cluster.process("node1").parent() == psutil.Process()
 
 
-def test_forks_make_up_anew_all_that_differs_between_two_imports_of_the_server() -> None:
+def test_forked_node_regenerates_every_per_process_constant() -> None:
     one, other = (
         json.loads(subprocess.check_output([sys.executable, "-c", CONSTANTS], cwd=ROOT))
         for _ in range(2)

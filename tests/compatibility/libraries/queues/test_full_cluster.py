@@ -236,7 +236,9 @@ def redis(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("cell", CELLS, ids=str)
-def test_full_node_loses_no_job_that_redis_keeps(store: Bench, redis: Bench, cell: Cell) -> None:
+def test_node_out_of_memory_or_disk_loses_no_more_jobs_than_redis(
+    store: Bench, redis: Bench, cell: Cell
+) -> None:
     """``-s`` shows the numbers of each cell."""
     lost = store.lost_jobs(cell)
     lost_by_redis = redis.lost_jobs(cell._replace(limit="memory") if cell.limit == "disk" else cell)
@@ -249,7 +251,9 @@ def test_full_node_loses_no_job_that_redis_keeps(store: Bench, redis: Bench, cel
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("library", FOR_FULL_SERVERS)
-def test_jobs_that_a_full_node_has_kept_run_once_there_is_room(store: Bench, library: str) -> None:
+def test_jobs_queued_before_memory_ran_out_run_once_memory_is_freed(
+    store: Bench, library: str
+) -> None:
     """Their worker is started again, as by a supervisor."""
     project = store.new_project(Cell(library, "succeeds", "memory", "starts"))
     store.enqueue(JOBS)
@@ -260,5 +264,5 @@ def test_jobs_that_a_full_node_has_kept_run_once_there_is_room(store: Bench, lib
         eventually(lambda: project.done().keys() == JOBS, "all jobs run", START_S)
 
 
-def test_manual_has_every_cell() -> None:
+def test_manual_documents_job_losses_for_every_queue_library_and_job_kind() -> None:
     assert documented_losses().keys() == {(cell.library, cell.kind) for cell in CELLS}

@@ -43,14 +43,14 @@ def project(
 
 
 @pytest.mark.parametrize("project", LIBRARIES.values(), ids=LIBRARIES, indirect=True)
-def test_library_does_what_its_documentation_shows(project: Project) -> None:
+def test_task_queue_library_runs_its_documented_example(project: Project) -> None:
     """The program says what it expects, and ends with an error if that is not so."""
     with project.work():
         project.show()
 
 
 @pytest.mark.parametrize("project", [LATE], ids=["celery"], indirect=True)
-def test_task_of_a_killed_worker_goes_to_another(project: Project) -> None:
+def test_task_of_a_killed_worker_is_redelivered_to_another_worker(project: Project) -> None:
     """Celery does so after the visibility timeout, if tasks are acknowledged late."""
     with project.produce() as producer:
         with project.work() as worker:

@@ -232,7 +232,7 @@ def run_recipes(tmp_path_factory: pytest.TempPathFactory, run: str) -> Mapping[s
 
 
 @pytest.mark.parametrize(("run", "name"), CASES)
-def test_recipe_when_its_node_fails_then_it_has_no_error_loss_or_duplicate(
+def test_redis_py_recipe_survives_a_node_failure_without_error_loss_or_duplicate(
     run: str, name: str, outcomes: Callable[[str], Mapping[str, Outcome]]
 ) -> None:
     outcome = outcomes(run)[name]
@@ -245,13 +245,13 @@ def test_recipe_when_its_node_fails_then_it_has_no_error_loss_or_duplicate(
     assert outcome.jobs == (outcome.steps if RECIPES[name].has_jobs else [])
 
 
-def test_every_recipe_of_the_page_is_run() -> None:
+def test_every_documented_redis_py_recipe_has_a_test() -> None:
     assert {recipe.file for recipe in RECIPES.values()} == set(FILES)
     assert {*re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)} <= {*FILES.values()}
     assert [name for name in FILES if name not in PAGE] == []
 
 
-def test_every_celery_release_that_the_adapter_accepts_is_run() -> None:
+def test_every_celery_release_that_the_adapter_accepts_has_a_test() -> None:
     import celery
     import kombu
 
@@ -272,7 +272,7 @@ def test_every_celery_release_that_the_adapter_accepts_is_run() -> None:
 
 @pytest.mark.parametrize("package", ["celery", "kombu"])
 @pytest.mark.parametrize("version", ["5.3.6", "5.8.0rc1", "5.70.0"])
-def test_celery_adapter_when_the_release_is_untested_then_its_import_says_what_to_install(
+def test_celery_adapter_refuses_an_untested_release_and_says_what_to_install(
     package: str, version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"{package}.__version__", version)

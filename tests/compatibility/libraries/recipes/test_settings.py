@@ -100,7 +100,9 @@ def is_protected(client):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_broker_backend_flower_and_redbeat_reach_the_second_node(fill, make_app, form):
+def test_celery_flower_and_redbeat_connect_to_the_second_node_if_the_first_is_dead(
+    fill, make_app, form
+):
     url, options, tls = map(fill, FORMS[form])
     options["silence_timeout"] = 7
     app = make_app(
@@ -137,14 +139,16 @@ def test_broker_backend_flower_and_redbeat_reach_the_second_node(fill, make_app,
 @pytest.mark.parametrize("nodes", ["{live}", "{dead},{live}"])
 @pytest.mark.parametrize("password", ["SECRET", "SECRET@SECRET", "SECRET:SECRET"])
 @pytest.mark.parametrize("form", [":{1}@{0}/3", "me@example.com:{1}@{0}/3", "{0}/3?password={1}"])
-def test_backends_password_is_in_no_report(fill, make_app, form, password, nodes):
+def test_celery_bug_report_hides_the_result_backends_password(
+    fill, make_app, form, password, nodes
+):
     backend_url = "redis://" + form.format(fill(nodes), password)
     app = make_app(fill("redis://{live}/3"), result_backend=backend_url)
 
     assert "SECRET" not in app.bugreport() + app.backend.as_uri()
 
 
-def test_broker_url_may_be_a_python_list(fill, make_app):
+def test_celery_broker_url_may_be_a_python_list(fill, make_app):
     urls = fill(["rediss://{login}{dead}", "rediss://{login}{live}"])
     app = make_app(urls, result_backend="redis://", broker_use_ssl=fill(TLS))
 
@@ -156,7 +160,7 @@ def test_broker_url_may_be_a_python_list(fill, make_app):
 @pytest.mark.parametrize(
     ("scheme", "tls"), [("rediss", None), ("rediss", {}), ("rediss", True), ("redis", True)]
 )
-def test_broker_without_a_ca_begins_with_tls_and_says_what_to_set(fill, make_app, scheme, tls):
+def test_celery_tls_broker_without_a_ca_says_to_set_ssl_ca_certs(fill, make_app, scheme, tls):
     app = make_app(scheme + fill("://{login}{live}"), broker_use_ssl=tls)
 
     with pytest.raises(redis.ConnectionError, match="Name the cluster's CA with ssl_ca_certs"):
@@ -173,7 +177,7 @@ def test_broker_without_a_ca_begins_with_tls_and_says_what_to_set(fill, make_app
         ("redis://a?socket_timeout=1", "give socket_timeout in broker_transport_options"),
     ],
 )
-def test_broker_url_that_cannot_work_is_refused_with_the_cure(make_app, url, cure):
+def test_invalid_celery_broker_url_is_refused_with_a_fix(make_app, url, cure):
     with pytest.raises(ValueError, match=cure):
         make_app(url).connection().as_uri()
 
@@ -186,14 +190,14 @@ def test_broker_url_that_cannot_work_is_refused_with_the_cure(make_app, url, cur
         ("backend", "sentinel://a;sentinel://b"),
     ],
 )
-def test_url_that_would_bypass_the_client_is_refused(setting, url):
+def test_celery_url_that_would_bypass_the_failover_client_is_refused(setting, url):
     app = Celery(set_as_current=False, fixups=[], **{setting: url})
 
     with pytest.raises(ValueError, match=r"would bypass kvstore\.redis"):
         app.connection() if setting == "broker" else app.backend
 
 
-def test_other_brokers_backends_and_applications_stay_as_they_are():
+def test_celery_adapter_leaves_other_brokers_backends_and_apps_unchanged():
     ours = Celery(set_as_current=False, fixups=[], broker="memory://", backend="cache+memory://")
     plain = celery.Celery(set_as_current=False, fixups=[], broker="redis://127.0.0.1:1")
 
@@ -203,7 +207,7 @@ def test_other_brokers_backends_and_applications_stay_as_they_are():
     assert not is_protected(Broker("redis://127.0.0.1:1").redis)
 
 
-def test_application_keeps_its_backend_when_a_spawned_worker_rebuilds_it():
+def test_celery_app_keeps_its_backend_when_a_spawned_worker_rebuilds_it():
     app = Celery(set_as_current=False, fixups=[], backend="redis://a,b/0")
 
     rebuilt = copy.copy(app)  # by __reduce__
@@ -211,7 +215,7 @@ def test_application_keeps_its_backend_when_a_spawned_worker_rebuilds_it():
     assert rebuilt.backend.client.connection_pool.connection_kwargs["nodes"] == "b"
 
 
-def test_redbeat_with_a_url_and_options_of_its_own(fill):
+def test_redbeat_uses_its_own_url_and_options(fill):
     app = Celery(set_as_current=False, fixups=[], broker="memory://")
     app.conf.update(
         redbeat_redis_url=fill("rediss://{login}{dead}/4"),
@@ -223,7 +227,7 @@ def test_redbeat_with_a_url_and_options_of_its_own(fill):
     assert is_protected(get_redis(app).wrapped_connection)
 
 
-def test_old_redbeat_is_refused_only_where_it_would_lose_its_failover():
+def test_old_redbeat_is_refused_only_by_apps_that_use_the_celery_adapter():
     """The settings object of RedBeat 2.2 has no ``is_key_in_conf``."""
     conf = SimpleNamespace(redis_url="redis://a/0", redbeat_redis_options={})
     ours, other = (
@@ -251,7 +255,7 @@ def make_cache(request, monkeypatch):
 
 @pytest.mark.parametrize("order", [("dead", "live"), ("live", "dead")])
 @pytest.mark.parametrize("as_setting", [list, ",".join])
-def test_cache_with_a_url_for_each_node_writes_and_reads(fill, make_cache, order, as_setting):
+def test_django_cache_works_with_one_url_per_node(fill, make_cache, order, as_setting):
     urls = [f"rediss://{{login}}{{{node}}}/5?ssl_ca_certs={{ca}}" for node in order]
     cache = make_cache(as_setting(fill(urls)))
 
@@ -260,12 +264,12 @@ def test_cache_with_a_url_for_each_node_writes_and_reads(fill, make_cache, order
     assert cache.get("order") == order
 
 
-def test_cache_whose_url_was_split_at_its_commas_is_refused(fill, make_cache):
+def test_django_cache_refuses_a_url_that_was_split_at_its_commas(fill, make_cache):
     with pytest.raises(ValueError, match="put the URL in a list"):
         make_cache(fill("rediss://{login}{live},{dead}/5")).set("key", 1)
 
 
-def test_job_of_a_spawning_rq_worker_has_a_protected_client(fill, tmp_path):
+def test_job_of_an_rq_spawn_worker_gets_the_failover_client(fill, tmp_path):
     url = fill("rediss://{login}{dead},{live}/6?ssl_ca_certs={ca}&discover=true")
     (tmp_path / "jobs.py").write_text(
         "import rq\ndef client(): return type(rq.get_current_job().connection).__module__"

@@ -99,7 +99,7 @@ READS = st.one_of(
     st.lists(st.one_of(COMMANDS, READS, st.sampled_from(["save", "load"])), max_size=40),
     st.integers(0, 20),
 )
-def test_strings_in_blocks_are_as_those_that_are_kept_whole(
+def test_strings_stored_in_blocks_give_the_same_replies_as_plain_strings(
     tmp_path_factory: pytest.TempPathFactory, history: list[list[bytes] | str], upgrade_at: int
 ) -> None:
     """All replies are those of a store without blocks, before and after an upgrade and a restart."""
@@ -136,7 +136,9 @@ def check_blocks(store: KeyValueStore) -> None:
 
 @pytest.mark.parametrize("bit", [0, 1])
 @pytest.mark.parametrize("position", [3, 1023, 1026, 9215, 9219, 700_001])
-def test_bitpos_reads_in_proportion_to_where_the_bit_is(bit: int, position: int) -> None:
+def test_bitpos_reads_a_long_string_only_about_as_far_as_the_first_match(
+    bit: int, position: int
+) -> None:
     """The positions lie around the ends of its growing chunks, which begin within a byte here."""
     store = store_at(PROGRAM.level)
     write(store, b"SET", b"a", (b"\0" if bit else b"\xff") * 200_000)

@@ -69,7 +69,7 @@ def check_blocks(blocks: Blocks) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_map_in_blocks_holds_what_a_dict_does(seed: int) -> None:
+def test_block_map_behaves_like_a_python_dict(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
     for step in range(rng.choice((30, 300, 3000))):
@@ -113,7 +113,7 @@ def _pages(names: BlockMap) -> Iterator[list[tuple[bytes, bytes]]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_many_names_at_once_are_as_one_after_the_other(seed: int) -> None:
+def test_block_map_bulk_put_and_remove_match_a_python_dict(seed: int) -> None:
     """Whether they stand close together or not."""
     rng = random.Random(seed)
     blocks, expected = Blocks(17), dict[bytes, bytes]()
@@ -136,7 +136,7 @@ def test_many_names_at_once_are_as_one_after_the_other(seed: int) -> None:
 
 
 @pytest.mark.parametrize("position", range(40, 60))
-def test_many_names_are_removed_beside_a_long_value(position: int) -> None:
+def test_block_map_bulk_remove_works_next_to_an_oversized_value(position: int) -> None:
     """Its block may be too long with all that is in it, and stays so until something is added."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
@@ -156,7 +156,7 @@ def test_many_names_are_removed_beside_a_long_value(position: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_list_in_blocks_holds_what_a_list_does(seed: int) -> None:
+def test_block_list_behaves_like_a_python_list(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", list[bytes]()
     for step in range(rng.choice((30, 300, 3000))):
@@ -200,7 +200,7 @@ def test_list_in_blocks_holds_what_a_list_does(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_list_takes_any_number_of_elements_in_one_place() -> None:
+def test_block_list_keeps_block_ids_short_after_many_inserts_at_one_position() -> None:
     """The numbers of its blocks get longer there, but not without end."""
     blocks = Blocks(17)
     values = BlockList(blocks)
@@ -213,7 +213,7 @@ def test_list_takes_any_number_of_elements_in_one_place() -> None:
     check_blocks(blocks)
 
 
-def test_scan_misses_no_name_that_is_there_all_the_while() -> None:
+def test_block_map_scan_misses_no_stable_key_during_splits_and_merges() -> None:
     """Whatever comes and goes between its steps, so that blocks are divided and joined."""
     rng = random.Random(1)
     names = BlockMap(Blocks(17))
@@ -232,7 +232,7 @@ def test_scan_misses_no_name_that_is_there_all_the_while() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
+def test_flush_to_disk_saves_the_blocks_as_they_were_when_it_began(seed: int) -> None:
     """Whatever is written, copied or deleted while it runs. One that fails is made up for."""
     rng, blocks, disk = random.Random(seed), Blocks(17), dict[bytes, KeyRow]()
     parts = [b""] * 4
@@ -269,7 +269,7 @@ def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
     check_blocks(blocks)
 
 
-def test_directory_finds_an_element_among_many_blocks() -> None:
+def test_block_directory_locates_every_index_among_many_blocks() -> None:
     """It counts in pages, whose sums have to follow each change."""
     directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
@@ -282,7 +282,7 @@ def test_directory_finds_an_element_among_many_blocks() -> None:
 
 
 @pytest.mark.parametrize("in_order", [True, False])
-def test_long_names_that_begin_alike_take_little_more_than_their_bytes(in_order: bool) -> None:
+def test_block_map_has_little_overhead_for_keys_with_a_long_common_prefix(in_order: bool) -> None:
     """The boundary between two blocks is as long as what such names have in common."""
     names = [b"x" * 500 + b"%05d" % number for number in range(2000)]
     blocks = Blocks(17)
@@ -297,7 +297,7 @@ def test_long_names_that_begin_alike_take_little_more_than_their_bytes(in_order:
     assert blocks.memory_bytes + in_directory < 1.6 * sum(map(len, names))
 
 
-def test_map_that_was_filled_in_order_has_space_for_names_between() -> None:
+def test_block_map_filled_in_order_takes_some_inserts_without_splitting() -> None:
     """Else nearly each of them would divide a block, and so write two."""
     blocks = Blocks(17)
     elements = BlockMap(blocks)
@@ -321,7 +321,7 @@ def test_collections_are_not_tracked_by_the_garbage_collector() -> None:
     assert len(store._blocks._rows) == 1, "the one that counts ids"
 
 
-def test_collection_that_is_kept_open_is_always_the_one_that_the_key_holds() -> None:
+def test_cached_collection_never_goes_stale_after_rename_copy_or_swapdb() -> None:
     """It goes with its key, and no other takes its place."""
     store = new_store()
     scores = {b"%030d" % number: number for number in range(500)}
@@ -352,7 +352,7 @@ def test_collection_that_is_kept_open_is_always_the_one_that_the_key_holds() -> 
     assert not store._blocks.open_keys, "its memory would stay in use"
 
 
-def test_long_reads_are_in_the_slow_log_when_their_replies_are_made() -> None:
+def test_deferred_read_enters_the_slowlog_when_its_reply_is_built() -> None:
     """They leave the store to others, but keep the node busy all the same."""
     store = new_store()
     write(store, b"RPUSH", b"l", *(b"%d" % number for number in range(store_module.READ_MAX + 1)))
@@ -367,7 +367,7 @@ def test_long_reads_are_in_the_slow_log_when_their_replies_are_made() -> None:
 
 
 @pytest.mark.parametrize("request_line", ["HRANDFIELD h 60", "HRANDFIELD h -60"])
-def test_long_draws_release_the_store_lock(
+def test_hrandfield_with_a_large_count_releases_the_store_lock(
     monkeypatch: pytest.MonkeyPatch, request_line: str
 ) -> None:
     """Before anything is drawn."""

@@ -45,7 +45,7 @@ def to_argv(line: str) -> Argv:
         ("X key <ONE a|TWO a b> [MORE]", -4, "X a ONE 1", "a"),
     ],
 )
-def test_usage_gives_the_arity_and_the_keys(
+def test_command_arity_and_key_positions_are_derived_from_the_usage_string(
     usage: str, arity: int, request_: str, keys: str
 ) -> None:
     commands = CommandGroup("string")
@@ -56,7 +56,7 @@ def test_usage_gives_the_arity_and_the_keys(
     assert (row.arity, keys_of(row, to_argv(request_))) == (arity, to_argv(keys))
 
 
-def test_function_gets_args_by_name_then_the_rest_then_parsed_options() -> None:
+def test_command_handler_receives_named_args_then_varargs_then_options() -> None:
     commands = CommandGroup("string")
 
     @commands.read("X key skipped new-key member [member ...]", "1.0.0", len)
@@ -82,7 +82,7 @@ def test_function_gets_args_by_name_then_the_rest_then_parsed_options() -> None:
         ("X source target", "1.0.0: RO access, RW insert", "Keys are called destination, "),
     ],
 )
-def test_declaration_with_a_mistake_is_refused(usage: str, notes: str, text: str) -> None:
+def test_invalid_command_declaration_is_rejected(usage: str, notes: str, text: str) -> None:
     with pytest.raises(TypeError, match=text):
 
         @CommandGroup("hash").read(usage, notes)
@@ -91,12 +91,12 @@ def test_declaration_with_a_mistake_is_refused(usage: str, notes: str, text: str
             return None
 
 
-def test_function_without_a_docstring_is_refused() -> None:
+def test_command_handler_without_a_docstring_is_rejected() -> None:
     with pytest.raises(TypeError, match="needs a docstring"):
         CommandGroup("hash").read("X key", "1.0.0")(lambda keys, argv: None)
 
 
-def test_commands_of_one_function_keep_their_order_and_each_has_its_summary() -> None:
+def test_commands_sharing_a_handler_get_their_own_summaries_from_its_docstring() -> None:
     commands = CommandGroup("string", level=6)
 
     @commands.write("A key", "1.0.0")
@@ -133,7 +133,7 @@ def test_commands_of_one_function_keep_their_order_and_each_has_its_summary() ->
         ("XREADGROUP GROUP streams streams COUNT x STREAMS a b > >", "a b"),
     ],
 )
-def test_keys_are_found_although_numbers_are_wrong_or_names_are_those_of_options(
+def test_key_extraction_tolerates_bad_numbers_and_keys_named_like_options(
     line: str, keys: str
 ) -> None:
     """Users pass such arguments to ACL DRYRUN."""
@@ -143,7 +143,7 @@ def test_keys_are_found_although_numbers_are_wrong_or_names_are_those_of_options
     assert only_reads(row, to_argv(line)) == (len(to_argv(keys)) == 1)
 
 
-def test_permissions_when_an_option_of_sort_lacks_its_pattern_then_it_is_denied() -> None:
+def test_acl_denies_sort_get_without_a_pattern_to_a_key_restricted_user() -> None:
     user, argv = with_rules(new_user("ann"), [b"+@all", b"~k"]), to_argv("SORT k GET")
 
     assert user.denial(lookup(argv), argv) is not None
@@ -156,7 +156,9 @@ def test_permissions_when_an_option_of_sort_lacks_its_pattern_then_it_is_denied(
         *(("XREAD STREAMS block 0", None), ("XREAD BLOCK 1 BLOCK 7 STREAMS a 0", 7)),
     ],
 )
-def test_request_says_how_long_it_may_wait(line: str, ms: int | None) -> None:
+def test_blocking_timeout_is_extracted_from_the_command_arguments(
+    line: str, ms: int | None
+) -> None:
     assert wait_ms(to_argv(line)) == ms
 
 
@@ -172,19 +174,19 @@ def test_request_says_how_long_it_may_wait(line: str, ms: int | None) -> None:
         ),
     ],
 )
-def test_request_says_whether_it_names_unix_time(line: str) -> None:
+def test_absolute_expiry_is_detected_in_the_command_arguments(line: str) -> None:
     assert [has_absolute_expiry(to_argv(line.format(at))) for at in ("", "AT")] == [False, True]
 
 
 @pytest.mark.slow
-def test_commands_without_docstrings_still_load() -> None:
+def test_commands_load_when_python_strips_docstrings() -> None:
     run_program(
         [sys.executable, "-B", "-OO", "-c", "import kvstore.commands.dispatch"], ROOT, os.environ
     )
 
 
 @pytest.mark.cluster
-def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path: Path) -> None:
+def test_example_command_in_the_contributing_guide_works_end_to_end(tmp_path: Path) -> None:
     guide = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"```python\n(@commands.*?)```", guide, re.DOTALL)
     with (copy_program(tmp_path) / "kvstore/data/basic_types/hashes.py").open(

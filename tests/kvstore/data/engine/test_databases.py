@@ -50,14 +50,14 @@ def store_with(count: int) -> KeyValueStore:
 # ---- How many there are --------------------------------------------------------------------------
 
 
-def test_setting_beyond_what_an_entry_can_name_then_it_is_refused() -> None:
+def test_databases_setting_above_the_maximum_is_rejected() -> None:
     assert parse_settings([f"--databases={DATABASES_MAX}"], {}).databases == DATABASES_MAX
     with pytest.raises(ConfigError, match=f"--databases: 1000 is more than {DATABASES_MAX}"):
         parse_settings(["--databases=1000"], {})
 
 
 @pytest.mark.parametrize(("wanted", "count"), [(4, 16), (16, 16), (40, 40)])
-def test_new_cluster_then_it_has_the_database_count_of_its_bootstrap_node_from_the_first_entry(
+def test_new_cluster_takes_its_database_count_from_the_bootstrap_node(
     wanted: int, count: int
 ) -> None:
     store = KeyValueStore()
@@ -69,7 +69,7 @@ def test_new_cluster_then_it_has_the_database_count_of_its_bootstrap_node_from_t
     assert store.databases.count == count
 
 
-def test_restored_cluster_then_it_has_as_many_as_the_backup() -> None:
+def test_restored_cluster_keeps_the_database_count_of_the_backup() -> None:
     store = store_with(64)
 
     for payload in bootstrap_payloads(1_700_000_000_000_000_000, is_restored=True, databases=20):
@@ -78,7 +78,7 @@ def test_restored_cluster_then_it_has_as_many_as_the_backup() -> None:
     assert store.databases.count == 64
 
 
-def test_select_then_the_databases_come_that_this_node_was_given(server: TCPServer) -> None:
+def test_select_raises_the_database_count_up_to_the_nodes_setting(server: TCPServer) -> None:
     client = client_of(server)
     assert client.config_get("databases") == {"databases": "16"}
 
@@ -90,7 +90,7 @@ def test_select_then_the_databases_come_that_this_node_was_given(server: TCPServ
         selecting(server, 20)
 
 
-def test_select_when_not_all_members_know_how_then_the_error_says_so(
+def test_select_beyond_16_databases_fails_until_all_members_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     node.store._set_cluster_level(node.store.cluster_level._replace(level=DATABASES_LEVEL - 1))
@@ -101,7 +101,7 @@ def test_select_when_not_all_members_know_how_then_the_error_says_so(
     assert node.store.databases.count == DATABASES
 
 
-def test_node_when_it_is_given_fewer_than_there_are_then_they_stay(
+def test_lower_databases_setting_does_not_remove_existing_databases(
     server: TCPServer, node: PromptNode
 ) -> None:
     write(node.store, b"SYSTEM", DATABASE_COUNT, b"0", b"30")
@@ -114,7 +114,7 @@ def test_node_when_it_is_given_fewer_than_there_are_then_they_stay(
 # ---- Commands ------------------------------------------------------------------------------------
 
 
-def test_commands_that_name_databases_then_they_reach_all_of_them(server: TCPServer) -> None:
+def test_move_copy_swapdb_and_flushall_work_beyond_16_databases(server: TCPServer) -> None:
     here, there = selecting(server, 16), selecting(server, 17)
     here.mset({"a": "1", "b": "2", "c": "3"})
 
@@ -153,7 +153,7 @@ def test_nonexistent_database_is_refused_on_every_request_path(
 
 
 @pytest.mark.slow
-def test_script_then_it_selects_and_writes_in_all_of_them(server: TCPServer) -> None:
+def test_script_can_select_and_write_beyond_16_databases(server: TCPServer) -> None:
     pytest.importorskip("lupa")
     client = selecting(server, 0)
     client.set("k", "v")
@@ -169,7 +169,7 @@ def test_script_then_it_selects_and_writes_in_all_of_them(server: TCPServer) -> 
     assert selecting(server, 18).dbsize() == 0
 
 
-def test_client_that_waits_then_it_is_woken_in_its_own_database(server: TCPServer) -> None:
+def test_blpop_is_woken_only_by_a_push_in_its_own_database(server: TCPServer) -> None:
     client = selecting(server, 18)
     waiting = client.connection
     waiting.send_command("BLPOP", "q", 0)
@@ -179,7 +179,7 @@ def test_client_that_waits_then_it_is_woken_in_its_own_database(server: TCPServe
     assert waiting.read_response() == [b"q", b"of 18"]
 
 
-def test_notification_then_it_names_the_database(server: TCPServer) -> None:
+def test_keyspace_notifications_work_beyond_16_databases(server: TCPServer) -> None:
     listener = client_of(server).pubsub()
     listener.subscribe("__keyspace@19__:k")
     assert listener.get_message(timeout=10)
@@ -191,7 +191,7 @@ def test_notification_then_it_names_the_database(server: TCPServer) -> None:
     assert message["data"] in ("new", "set")
 
 
-def test_key_that_expires_then_it_goes_in_any_database() -> None:
+def test_expired_keys_are_detected_beyond_16_databases() -> None:
     store = store_with(20)
     write(store, b"IN", b"19", b"SET", b"k", b"v", b"PX", b"1")
 
@@ -201,7 +201,7 @@ def test_key_that_expires_then_it_goes_in_any_database() -> None:
 # ---- What they cost, and where they are kept -----------------------------------------------------
 
 
-def test_idle_databases_then_there_is_nothing_of_them() -> None:
+def test_unused_databases_are_not_allocated() -> None:
     store = store_with(DATABASES_MAX)
 
     write(store, b"IN", b"255", b"SET", b"k", b"v")
@@ -209,7 +209,7 @@ def test_idle_databases_then_there_is_nothing_of_them() -> None:
     assert [keys.number for keys in store.databases] == [0, 255]
 
 
-def test_rows_then_no_database_has_those_of_the_cluster_itself() -> None:
+def test_database_table_numbers_do_not_collide_with_internal_tables() -> None:
     numbers = [*map(table_number, range(DATABASES_MAX))]
 
     assert len({*numbers, SYSTEM_TABLE, BLOCK_TABLE}) == DATABASES_MAX + 2
@@ -217,7 +217,7 @@ def test_rows_then_no_database_has_those_of_the_cluster_itself() -> None:
     assert database_of(SYSTEM_TABLE) is database_of(BLOCK_TABLE) is None
 
 
-def test_saved_state_then_all_databases_are_back_and_there_are_as_many(tmp_path: Path) -> None:
+def test_snapshot_restores_all_databases_and_the_database_count(tmp_path: Path) -> None:
     """Backups and new members get the same file."""
     store = store_with(64)
     for number in (0, 15, 16, 17, 40):
@@ -246,12 +246,12 @@ def test_saved_state_then_all_databases_are_back_and_there_are_as_many(tmp_path:
     }
 
 
-def test_state_of_a_database_that_there_is_not_then_it_is_refused() -> None:
+def test_snapshot_with_keys_in_a_nonexistent_database_is_rejected() -> None:
     with pytest.raises(ValueError, match="there is no database 16"):
         KeyValueStore.load(1, 0, {table_number(16): [(b"k", 1, 0, b"v")]})
 
 
-def test_names_when_one_is_unknown_then_it_is_an_error() -> None:
+def test_out_of_range_database_index_is_rejected() -> None:
     databases = KeyValueStore().databases
 
     assert databases.check(15) == 15

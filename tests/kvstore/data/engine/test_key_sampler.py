@@ -34,7 +34,7 @@ def contents(sampler: KeySampler, random: Random) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
-def test_sampler_follows_every_change(only_expiring: bool) -> None:
+def test_key_sampler_stays_in_sync_with_the_keyspace(only_expiring: bool) -> None:
     store, random = KeyValueStore(), Random(1)
     agree_on(store, PROGRAM.level)
     for step in range(1000):
@@ -57,7 +57,7 @@ def sampler_of(count: int, *, only_expiring: bool) -> KeySampler:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
-def test_draws_from_a_sharded_table_then_reach_its_keys_evenly(only_expiring: bool) -> None:
+def test_key_sampler_draws_uniformly_from_a_sharded_table(only_expiring: bool) -> None:
     sampler, random = sampler_of(UNSHARDED_KEYS_MAX + 1, only_expiring=only_expiring), Random(1)
 
     counts = Counter(sampler.draw(random.random) for _ in range(4 * sampler.count))
@@ -68,7 +68,7 @@ def test_draws_from_a_sharded_table_then_reach_its_keys_evenly(only_expiring: bo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
-def test_draws_when_a_batch_takes_all_keys_then_each_needs_few_tries(only_expiring: bool) -> None:
+def test_key_sampler_needs_few_tries_per_key_to_draw_all_keys(only_expiring: bool) -> None:
     sampler = sampler_of(2000, only_expiring=only_expiring)
     random = Mock(random=Mock(wraps=Random(1).random))
 

@@ -65,7 +65,7 @@ class Node:
 # ---- When a key was used --------------------------------------------------------------------------
 
 
-def test_key_is_idle_since_its_last_use_or_change() -> None:
+def test_key_idle_time_counts_from_the_last_read_or_write() -> None:
     node = Node()
     node.now_ms += 5000
     node.use(b"read")
@@ -89,7 +89,7 @@ def test_key_is_idle_since_its_last_use_or_change() -> None:
         *(("TTL k", False), ("OBJECT ENCODING k", False), ("EXISTS k", False), ("TYPE k", False)),
     ],
 )
-def test_introspection_does_not_count_as_access(line: str, is_use: bool) -> None:
+def test_ttl_type_exists_and_object_do_not_count_as_key_access(line: str, is_use: bool) -> None:
     """As in Redis: else all keys would count as used when somebody browses them."""
     node = Node(counts=True)
     record_key_access(node.uses, 0, [line.encode().split()])
@@ -98,7 +98,7 @@ def test_introspection_does_not_count_as_access(line: str, is_use: bool) -> None
     assert node.uses_count(b"k") == 2 * is_use
 
 
-def test_key_whose_use_is_forgotten_does_not_look_idle_for_longer(
+def test_idle_time_is_never_overestimated_after_access_records_are_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever deletes what is idle must not delete what is in use."""
@@ -120,7 +120,7 @@ def test_key_whose_use_is_forgotten_does_not_look_idle_for_longer(
     assert len([*node.uses.all_fingerprints()]) <= 20
 
 
-def test_uses_when_there_are_more_keys_then_more_are_known(
+def test_access_tracker_capacity_grows_with_the_number_of_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nothing is forgotten while clients use the keys that are there."""
@@ -135,7 +135,7 @@ def test_uses_when_there_are_more_keys_then_more_are_known(
     assert node.idle_s(b"unused") == 3 * 99
 
 
-def test_uses_of_very_many_keys_wait_until_most_were_used_again(
+def test_access_tracker_flushes_less_often_when_many_keys_are_accessed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That is what they cost. At this node nobody sees it."""
@@ -152,7 +152,7 @@ def test_uses_of_very_many_keys_wait_until_most_were_used_again(
     assert 15 <= len([*filter(None, reported)]) <= 20
 
 
-def test_uses_when_long_keys_are_read_then_they_are_not_kept(
+def test_access_tracker_does_not_keep_long_key_names_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A client may ask for keys that are not there, with names of many KiB."""
@@ -170,7 +170,7 @@ def test_uses_when_long_keys_are_read_then_they_are_not_kept(
     assert node.idle_s(b"\x03" * 100_000) == 0
 
 
-def test_keys_that_another_thread_adds_during_cron_cause_no_error() -> None:
+def test_access_tracker_flush_tolerates_keys_added_by_another_thread() -> None:
     """Cron runs on a thread that is essential to the node."""
 
     class Busy(set[bytes]):
@@ -189,9 +189,7 @@ def test_keys_that_another_thread_adds_during_cron_cause_no_error() -> None:
     assert b"a" in node.uses._pending[0], "the next look finds it"
 
 
-def test_databases_that_are_swapped_then_idle_times_are_reset(
-    node: PromptNode, server: TCPServer
-) -> None:
+def test_swapdb_resets_key_idle_times(node: PromptNode, server: TCPServer) -> None:
     """The uses of their keys are known by the number of the database."""
     uses, clock = node.machine.key_access, node.cluster_clock
     uses.flush(clock.now_ms() - DAY_MS, node.store.revision, 0)
@@ -214,7 +212,7 @@ def test_databases_that_are_swapped_then_idle_times_are_reset(
     ("uses_count", "frequency"),
     [(0, 5), (1, 5), (2, 6), (12, 6), (13, 7), (101, 9), (1001, 19), (10**5, 146), (10**6, 255)],
 )
-def test_frequency_grows_as_in_redis(uses_count: int, frequency: int) -> None:
+def test_lfu_counter_grows_as_in_redis(uses_count: int, frequency: int) -> None:
     """In Redis it grows probabilistically. The first access created the key."""
     node = Node(counts=True)
     node.uses.record(0, [b"k"] * uses_count)
@@ -222,7 +220,7 @@ def test_frequency_grows_as_in_redis(uses_count: int, frequency: int) -> None:
     assert node.uses.frequency(0, b"k") == frequency
 
 
-def test_frequency_that_is_asked_during_a_flush_counts_each_access_once() -> None:
+def test_lfu_counter_read_during_a_tracker_flush_counts_each_access_once() -> None:
     node = Node(counts=True)
     lock, merge, has_asked = node.uses._moving, node.uses.merge_recent, threading.Event()
     answers = []
@@ -249,7 +247,7 @@ def test_frequency_that_is_asked_during_a_flush_counts_each_access_once() -> Non
     assert answers[0].result() == 5
 
 
-def test_uses_that_are_counted_when_there_were_many_since_then_fade(
+def test_lfu_count_decays_after_many_accesses_to_other_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What was popular last year must not stay for ever, nor fill the memory."""
@@ -263,7 +261,7 @@ def test_uses_that_are_counted_when_there_were_many_since_then_fade(
     assert (node.uses_count(b"old"), node.uses_count(b"new")) == (0, 10)
 
 
-def test_policy_that_is_changed_then_the_other_statistic_is_available(server: TCPServer) -> None:
+def test_maxmemory_policy_switches_between_object_freq_and_idletime(server: TCPServer) -> None:
     with client_of(server) as client:
         client.set("k", "v")
         for policy, question, other in (
@@ -311,7 +309,7 @@ class ClusterNode(Node):
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_key_that_is_used_at_one_node_is_so_at_the_others(counts: bool) -> None:
+def test_key_accesses_at_one_node_are_gossiped_to_the_others(counts: bool) -> None:
     """However often a key is accessed, the message stays small."""
     here, there = ClusterNode(counts=counts), ClusterNode(counts=counts)
     here.uses.record(0, [b"a"] * 200)
@@ -328,7 +326,7 @@ def test_key_that_is_used_at_one_node_is_so_at_the_others(counts: bool) -> None:
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_node_that_has_missed_something_is_sent_everything(counts: bool) -> None:
+def test_node_that_missed_gossip_is_sent_the_full_key_access_history(counts: bool) -> None:
     """As one that has just started. It then knows as much as if it had always been there."""
     here = ClusterNode(counts=counts)
     here.use(*(b"%d" % number for number in range(12_000)))
@@ -355,7 +353,7 @@ def test_node_that_has_missed_something_is_sent_everything(counts: bool) -> None
     assert other_policy.uses.since_ms == here.now_ms
 
 
-def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle() -> None:
+def test_key_accesses_are_not_gossiped_until_all_members_are_upgraded() -> None:
     """A node of version 0.5.0 (level 6) would exit on such an app message, and sends none itself."""
     node = ClusterNode(counts=False, level=6)
     node.uses.record(0, [b"a"])
@@ -368,7 +366,7 @@ def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle
 
 @pytest.mark.slow
 @pytest.mark.parametrize("counts", [False, True])
-def test_accesses_when_memory_is_limited_then_the_oldest_are_forgotten(counts: bool) -> None:
+def test_access_tracker_drops_the_oldest_records_at_its_memory_limit(counts: bool) -> None:
     node = Node(counts=counts)
     node.keys_count, node.uses.bytes_max = 10**6, 240_000
     tracemalloc.start()
@@ -385,7 +383,7 @@ def test_accesses_when_memory_is_limited_then_the_oldest_are_forgotten(counts: b
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_accesses_when_the_policy_evicts_by_them_then_far_more_fit(counts: bool) -> None:
+def test_access_archive_tracks_thousands_of_keys_within_a_small_memory_limit(counts: bool) -> None:
     node, keys = Node(counts=counts), [b"%d" % number for number in range(5000)]
     node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10**6, 480_000, True
     tracemalloc.start()
@@ -403,7 +401,7 @@ def test_accesses_when_the_policy_evicts_by_them_then_far_more_fit(counts: bool)
     assert sum(node.uses.eviction_rank(0, key, 0, node.now_ms) > unused for key in keys) > 4800
 
 
-def test_archived_count_when_there_were_many_accesses_since_then_fades() -> None:
+def test_archived_lfu_count_decays_after_many_accesses_to_other_keys() -> None:
     node = Node(counts=True)
     node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10, 32_000, True
     node.use(*[b"once popular"] * 100)
@@ -417,7 +415,7 @@ def test_archived_count_when_there_were_many_accesses_since_then_fades() -> None
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_eviction_when_it_begins_after_many_accesses_then_archives_them_in_steps(
+def test_access_tracker_archives_a_large_backlog_in_bounded_steps(
     counts: bool,
 ) -> None:
     node, count = Node(counts=counts), 5 * RETIRED_PER_FLUSH_MAX // 2
@@ -436,7 +434,7 @@ def test_eviction_when_it_begins_after_many_accesses_then_archives_them_in_steps
     assert sorted(chain(*parts)) == [*range(count)]
 
 
-def test_count_of_a_deleted_key_when_its_generation_awaits_the_archive_then_is_forgotten() -> None:
+def test_lfu_count_of_a_deleted_key_is_not_archived() -> None:
     node = Node(counts=True)
     node.uses.has_archive, node.uses._dropped = True, AccessGeneration()
     node.uses._dropped.update({crc32(b"deleted", 0): 9, crc32(b"kept", 0): 9})
@@ -448,7 +446,7 @@ def test_count_of_a_deleted_key_when_its_generation_awaits_the_archive_then_is_f
     assert ranks == [0, 9]
 
 
-def test_generation_when_it_grows_then_a_dict_copies_only_its_share() -> None:
+def test_key_access_records_are_spread_evenly_over_shards() -> None:
     generation = AccessGeneration()
     generation.update({crc32(b"session:%d" % number): 1 for number in range(100 * SHARDS)})
 

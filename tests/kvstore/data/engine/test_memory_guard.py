@@ -124,7 +124,7 @@ CREATING = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", CREATING)
-def test_command_is_refused_with_half_the_memory_that_it_takes_and_done_with_thrice(
+def test_command_with_a_large_result_gets_oom_unless_the_result_fits(
     store: KeyValueStore, line: str
 ) -> None:
     write(store, b"DEL", b"d")
@@ -154,7 +154,7 @@ def test_command_is_refused_with_half_the_memory_that_it_takes_and_done_with_thr
         "SUNION set",
     ],
 )
-def test_command_that_creates_little_is_done_whatever_its_source(
+def test_command_with_a_small_result_passes_the_memory_check(
     store: KeyValueStore, line: str
 ) -> None:
     write(store, b"DEL", b"d")
@@ -176,7 +176,7 @@ def test_command_that_creates_little_is_done_whatever_its_source(
         ("BITOP OR d bits bits", 5 * MIB // 2),
     ],
 )
-def test_long_string_is_made_without_copies(
+def test_setbit_setrange_copy_and_bitop_build_long_strings_without_extra_copies(
     store: KeyValueStore, line: str, bytes_max: int
 ) -> None:
     write(store, b"DEL", b"d")
@@ -193,14 +193,16 @@ def test_long_string_is_compared_without_a_copy(store: KeyValueStore, line: str)
     assert peak_bytes(lambda: write(store, *transaction)) < 100_000
 
 
-def test_range_of_a_long_string_is_copied_once(store: KeyValueStore) -> None:
+def test_getrange_copies_a_long_string_only_once(store: KeyValueStore) -> None:
     argv = [b"GETRANGE", b"bits", b"1", b"-2"]
 
     assert peak_bytes(lambda: read_made(store, argv, NOW)) < 5 * MIB // 2
 
 
 @pytest.mark.slow
-def test_compressed_list_that_is_too_large_is_never_unpacked_whole(store: KeyValueStore) -> None:
+def test_restore_refuses_an_oversized_list_without_decompressing_all_of_it(
+    store: KeyValueStore,
+) -> None:
     dump = list_dump(40)  # whose elements take 3 MiB
     write(store, b"DEL", b"d")
 
@@ -210,7 +212,7 @@ def test_compressed_list_that_is_too_large_is_never_unpacked_whole(store: KeyVal
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_refusal_keeps_nothing_that_the_command_had_unpacked(in_transaction: bool) -> None:
+def test_restore_refused_with_oom_frees_what_it_decompressed(in_transaction: bool) -> None:
     store, argv = KeyValueStore(), [b"RESTORE", b"d", b"0", list_dump(40)]
     agree_on(store, PROGRAM.level)
     tracemalloc.start()
@@ -224,7 +226,9 @@ def test_refusal_keeps_nothing_that_the_command_had_unpacked(in_transaction: boo
 
 
 @pytest.mark.slow
-def test_data_counts_the_same_after_a_restart(store: KeyValueStore, tmp_path: Path) -> None:
+def test_data_size_accounting_is_the_same_after_a_restart(
+    store: KeyValueStore, tmp_path: Path
+) -> None:
     """Otherwise a node that has restarted would refuse other commands than its peers."""
     write_lines(store, "HEXPIRE hash 1000 FIELDS 1 " + "0" * 40, "XADD d * f v", "EXPIRE list 1000")
     with open_db(tmp_path) as db:
@@ -235,7 +239,7 @@ def test_data_counts_the_same_after_a_restart(store: KeyValueStore, tmp_path: Pa
 
 @pytest.mark.parametrize("acl_revision", [None, 7])
 @pytest.mark.parametrize("database", [0, 3])
-def test_entry_carries_its_limit(database: int, acl_revision: int | None) -> None:
+def test_log_entry_carries_its_memory_limit(database: int, acl_revision: int | None) -> None:
     writes = [(IN_DATABASE[database], [b"COPY", b"a", b"b"])]
     payload = encode_batch(NOW, writes, PROGRAM.level, acl_revision, 12345)
 
@@ -246,7 +250,7 @@ def test_entry_carries_its_limit(database: int, acl_revision: int | None) -> Non
 # ---- On a node ---------------------------------------------------------------------------------
 
 
-def test_entry_while_a_member_is_older_then_has_no_limit(
+def test_log_entry_has_no_memory_limit_until_all_members_are_upgraded(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, MEMORY_GUARD_LEVEL - 1)
@@ -258,7 +262,7 @@ def test_entry_while_a_member_is_older_then_has_no_limit(
 
 
 @pytest.mark.slow
-def test_cache_when_a_command_was_refused_then_makes_room_for_it_once(
+def test_eviction_frees_memory_for_the_retry_of_a_command_refused_with_oom(
     node: PromptNode, server: TCPServer
 ) -> None:
     def evict() -> int:
@@ -284,7 +288,7 @@ def test_cache_when_a_command_was_refused_then_makes_room_for_it_once(
     assert node.store.memory_bytes <= 40 * MIB
 
 
-def test_cache_when_its_limit_was_lowered_then_commands_need_not_wait_for_eviction(
+def test_write_does_not_wait_for_eviction_after_maxmemory_is_lowered(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)

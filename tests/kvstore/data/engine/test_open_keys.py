@@ -39,7 +39,7 @@ _ON_KEYS = (
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
-def test_store_when_it_keeps_keys_open_then_equals_one_that_does_not(seed: int) -> None:
+def test_caching_decoded_keys_changes_neither_replies_nor_state(seed: int) -> None:
     rng, warm, cold = Random(seed), new_store(), new_store()
     cold.keys.blocks.open_name_bytes_max = -1
     with small_blocks():
@@ -66,7 +66,7 @@ def test_store_when_it_keeps_keys_open_then_equals_one_that_does_not(seed: int) 
     assert warm.state_hash == warm.recompute_state_hash()
 
 
-def test_change_when_a_command_does_not_save_it_then_the_next_one_does_not_see_it() -> None:
+def test_unsaved_change_to_a_cached_key_is_invisible_to_the_next_command() -> None:
     store = new_store()
     write_lines(store, "RPUSH l a")
 
@@ -78,7 +78,7 @@ def test_change_when_a_command_does_not_save_it_then_the_next_one_does_not_see_i
     assert read_one(store, [b"LLEN", b"missing"], NOW) == 0
 
 
-def test_key_when_a_stale_read_hides_it_then_an_earlier_entry_still_finds_it() -> None:
+def test_stale_read_of_an_expired_key_does_not_hide_it_from_earlier_log_entries() -> None:
     store = new_store()
     write_lines(store, "RPUSH l a", "PEXPIRE l 10", "RPUSH l b")
 
@@ -95,7 +95,7 @@ def test_key_when_a_stale_read_hides_it_then_an_earlier_entry_still_finds_it() -
         ("XADD x MAXLEN ~ 9 * f v", "XREADGROUP GROUP g c STREAMS x >", "XACK x g 1-1"),
     ],
 )
-def test_queue_when_it_is_filled_and_emptied_then_no_key_is_decoded_again(
+def test_repeatedly_filling_and_emptying_a_queue_decodes_no_key_again(
     lines: tuple[str, ...],
 ) -> None:
     store = new_store()
@@ -107,7 +107,7 @@ def test_queue_when_it_is_filled_and_emptied_then_no_key_is_decoded_again(
     assert opened.call_count == 0
 
 
-def test_block_when_elements_are_appended_then_only_they_are_hashed() -> None:
+def test_rpush_checksums_only_the_appended_elements() -> None:
     store = new_store()
     write(store, b"RPUSH", b"l", *[b"0123456789"] * 400)
     write_lines(store, "RPUSH l first")
@@ -118,7 +118,7 @@ def test_block_when_elements_are_appended_then_only_they_are_hashed() -> None:
     assert [call.args[0] for call in crc32.call_args_list] == [b"\xffa", b"\xffb"]
 
 
-def test_zpopmin_when_it_is_repeated_then_the_block_is_sorted_once() -> None:
+def test_repeated_zpopmin_sorts_its_block_only_once() -> None:
     store = new_store()
     write_lines(store, "ZADD z 3 c 1 a 2 b")
 
@@ -128,7 +128,7 @@ def test_zpopmin_when_it_is_repeated_then_the_block_is_sorted_once() -> None:
     assert (popped, parsed.call_count) == ([[b"a", 1], [b"b", 2], [b"c", 3]], 1)
 
 
-def test_reads_when_they_name_many_or_long_keys_then_few_stay_open() -> None:
+def test_decoded_key_cache_is_bounded_in_size_and_key_length() -> None:
     store = new_store()
 
     for number in range(2 * OPEN_KEYS_MAX + 1):
@@ -139,7 +139,7 @@ def test_reads_when_they_name_many_or_long_keys_then_few_stay_open() -> None:
     assert max(map(len, store.keys.blocks.open_keys)) <= OPEN_NAME_BYTES_MAX
 
 
-def test_store_when_a_snapshot_replaces_it_then_its_open_keys_do_not_keep_it_in_memory(
+def test_decoded_key_cache_does_not_leak_a_store_replaced_by_a_snapshot(
     tmp_path,
 ) -> None:
     """The garbage collector ignores what a node has loaded at its start."""

@@ -26,7 +26,7 @@ _QUEUES = {
 
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("seed", range(3))
-def test_paged_counts_when_slices_are_replaced_then_they_equal_a_list(seed: int) -> None:
+def test_paged_counts_behave_like_a_python_list_under_slice_assignment(seed: int) -> None:
     rng, paged, plain = random.Random(seed), PagedCounts(()), list[int]()
     for _ in range(500):
         start = rng.choice((0, len(plain), rng.randint(0, len(plain))))
@@ -49,7 +49,7 @@ def test_paged_counts_when_slices_are_replaced_then_they_equal_a_list(seed: int)
 
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("count", [0, 1, 90])
-def test_sorted_pages_are_searched_as_a_list_is(count: int) -> None:
+def test_paged_list_binary_search_matches_bisect(count: int) -> None:
     plain = [b"%02d" % (1 + number // 3 * 2) for number in range(count)]
 
     for item in (b"%02d" % number for number in range(70)):
@@ -72,7 +72,7 @@ def _lists_in(holder: object) -> list[list[object]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", _QUEUES)
-def test_job_when_its_queue_is_long_then_few_entries_of_the_directory_move(
+def test_push_and_pop_on_a_long_queue_move_few_block_directory_entries(
     queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In flat lists, each job would move thousands."""
@@ -98,7 +98,7 @@ def test_job_when_its_queue_is_long_then_few_entries_of_the_directory_move(
 
 
 @pytest.mark.parametrize("queue", _QUEUES)
-def test_blocks_are_the_same_whether_or_not_their_directory_has_pages(
+def test_paging_the_block_directory_does_not_change_the_stored_blocks(
     queue: str, request: pytest.FixtureRequest
 ) -> None:
     def blocks_hash() -> int:

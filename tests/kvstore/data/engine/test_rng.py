@@ -12,7 +12,7 @@ from kvstore.data.engine.rng import REPEATED_MAX, DeterministicRng
 from kvstore.errors import TooLargeError
 
 
-def test_numbers_are_the_same_in_every_version() -> None:
+def test_deterministic_rng_matches_the_splitmix64_reference_values() -> None:
     """They decide what an entry of the log does. Source: SplitMix64 with the seed 1234567."""
     rng = DeterministicRng(1234567)
 
@@ -23,7 +23,7 @@ def test_numbers_are_the_same_in_every_version() -> None:
     ]
 
 
-def test_ranks_are_fair() -> None:
+def test_random_sampling_is_uniform_across_consecutive_revisions() -> None:
     """Also between seeds that follow each other, as revisions do."""
     context = ExecutionContext()
     counts: Counter[tuple[int, ...]] = Counter()
@@ -34,7 +34,7 @@ def test_ranks_are_fair() -> None:
     assert all(850 < count < 1150 for count in counts.values())
 
 
-def test_ranks_when_count_is_negative_then_may_repeat() -> None:
+def test_random_sampling_with_a_negative_count_allows_repeats() -> None:
     context = ExecutionContext()
     one, other = (DeterministicRng.for_read(context).sample_ranks(3, -100) for _ in range(2))
 
@@ -47,7 +47,7 @@ def test_ranks_when_count_is_negative_then_may_repeat() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 9, 10, 11])
-def test_ranks_when_count_is_positive_then_are_different(count: int) -> None:
+def test_random_sampling_with_a_positive_count_has_no_repeats(count: int) -> None:
     ranks = DeterministicRng(count).sample_ranks(10, count)
 
     assert len(ranks) == len(set(ranks)) == min(count, 10)

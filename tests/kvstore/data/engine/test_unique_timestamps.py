@@ -19,7 +19,7 @@ from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 NOW_US = 1_700_000_000_000_000
 
 
-def test_timestamps_when_the_clock_is_frozen_then_still_differ() -> None:
+def test_unique_timestamps_increase_while_the_clock_is_frozen() -> None:
     times = UniqueTimestamps()
 
     found = [times.next(NOW_US, 4) for _ in range(1000)]
@@ -28,7 +28,7 @@ def test_timestamps_when_the_clock_is_frozen_then_still_differ() -> None:
     assert found[-1] < NOW_US + 10_000
 
 
-def test_timestamps_of_two_primaries_when_the_next_ones_clock_is_behind_then_differ() -> None:
+def test_timestamps_stay_unique_when_a_new_primarys_clock_is_behind() -> None:
     """Also if the lead is lost again at once. Nodes that answer TIME are sources too."""
     digits = [
         *map(timestamp_digit_for_term, (7, 8, 9)),
@@ -43,7 +43,7 @@ def test_timestamps_of_two_primaries_when_the_next_ones_clock_is_behind_then_dif
 
 
 @pytest.mark.parametrize("members_count", [1, 7, 8, 15, 300])
-def test_timestamps_of_any_number_of_members_when_clocks_agree_then_differ(
+def test_timestamps_are_unique_across_any_number_of_members(
     members_count: int,
 ) -> None:
     slots = [node_timestamp_slot(node, members_count) for node in range(members_count)]
@@ -55,13 +55,13 @@ def test_timestamps_of_any_number_of_members_when_clocks_agree_then_differ(
     assert len(found) == 50 * len(sources)
 
 
-def test_timestamps_of_seven_members_when_some_run_0_6_then_keep_their_digits() -> None:
+def test_timestamp_suffixes_of_seven_members_are_compatible_with_version_0_6() -> None:
     assert [node_timestamp_slot(node, 7) for node in range(7)] == [
         (digit, 10) for digit in range(3, 10)
     ]
 
 
-def test_timestamps_when_they_run_far_ahead_of_the_clock_then_do_not_repeat() -> None:
+def test_unique_timestamps_do_not_repeat_when_far_ahead_of_the_clock() -> None:
     times = UniqueTimestamps()
 
     found = [times.next(NOW_US, 3, CLOCK_STEP_BACK_US // 10) for _ in range(30)]
@@ -72,7 +72,7 @@ def test_timestamps_when_they_run_far_ahead_of_the_clock_then_do_not_repeat() ->
 @pytest.mark.parametrize(
     ("set_back_us", "is_followed"), [(CLOCK_STEP_BACK_US // 2, False), (3600 * 10**6, True)]
 )
-def test_timestamps_when_the_clock_is_set_back_by_much_then_follow_it(
+def test_unique_timestamps_follow_only_a_large_backward_clock_step(
     set_back_us: int, is_followed: bool
 ) -> None:
     """For an hour a rate limiter would let nobody pass."""
@@ -82,7 +82,7 @@ def test_timestamps_when_the_clock_is_set_back_by_much_then_follow_it(
     assert (times.next(NOW_US - set_back_us, 0) < first) is is_followed
 
 
-def test_time_is_that_on_which_the_members_agree(node: PromptNode, server: TCPServer) -> None:
+def test_time_command_returns_the_cluster_clock(node: PromptNode, server: TCPServer) -> None:
     """By it keys expire, and scripts see it too. The clock of one machine may be wrong."""
     agree_on(node.store, PROGRAM.level)
     node.cluster_clock.agreed_offset_ms += 3_600_000

@@ -52,7 +52,7 @@ def assert_equal(table: KeyTable, model: dict[bytes, Row]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_table_when_it_grows_shrinks_and_is_reloaded_then_equals_a_dict(seed: int) -> None:
+def test_key_table_behaves_like_a_dict_through_growth_shrinking_and_reload(seed: int) -> None:
     rng, table, model = Random(seed), KeyTable(), dict[bytes, Row]()
     for step in range(1, 9001):
         key, _, _, value = row = random_row(rng, step)
@@ -81,7 +81,7 @@ def large_store(count: int, expiry: int = NOW + 5) -> KeyValueStore:
     return store
 
 
-def test_full_garbage_collection_then_visits_few_objects_for_each_key() -> None:
+def test_key_table_exposes_few_objects_to_the_garbage_collector() -> None:
     table = large_store(10_000).keys._table
     gc.collect(0)
 
@@ -90,7 +90,7 @@ def test_full_garbage_collection_then_visits_few_objects_for_each_key() -> None:
     assert len(gc.get_referents(*filter(gc.is_tracked, chunks))) < 10_000 / 20
 
 
-def test_expired_keys_when_many_are_due_then_include_the_latest() -> None:
+def test_expiry_batch_includes_the_most_recently_expired_key() -> None:
     """Its ``expired`` event must not wait for all others."""
     store = large_store(1000)
     write_lines(store, "SET late v PX 50", "SET alive v PX 51")
@@ -102,7 +102,7 @@ def test_expired_keys_when_many_are_due_then_include_the_latest() -> None:
 
 
 @pytest.mark.parametrize("command", [b"FLUSHALL", b"FLUSHDB"])
-def test_flush_then_cron_frees_the_keys_in_bounded_steps(
+def test_flushall_and_flushdb_free_keys_lazily_in_bounded_steps(
     command: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lazy_free, "STEP_ITEMS", 500)
@@ -120,7 +120,7 @@ def test_flush_then_cron_frees_the_keys_in_bounded_steps(
     assert (len(store), left[0], left[-1]) == (0, 5000, 0)
 
 
-def test_flush_when_a_save_is_in_flight_then_its_keys_are_not_freed() -> None:
+def test_flushall_does_not_free_keys_that_a_running_save_still_needs() -> None:
     store = large_store(1000)
     store.local.lazy_free.step()
     write_lines(store, "SET 1 new")
@@ -134,7 +134,7 @@ def test_flush_when_a_save_is_in_flight_then_its_keys_are_not_freed() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_saves_when_large_databases_are_swapped_meanwhile_then_have_the_state_of_their_start(
+def test_save_is_a_point_in_time_snapshot_despite_concurrent_swapdb(
     seed: int,
 ) -> None:
     rng, store, disk = Random(seed), KeyValueStore(), dict[tuple[int, bytes], object]()
@@ -162,7 +162,7 @@ def test_saves_when_large_databases_are_swapped_meanwhile_then_have_the_state_of
         disk = saved if is_saved else disk
 
 
-def test_swap_of_a_large_database_then_its_keys_are_dirty_but_listed_by_the_shard() -> None:
+def test_save_after_swapdb_lists_dirty_keys_one_shard_at_a_time() -> None:
     store = large_store(5000)
 
     write_lines(store, "SWAPDB 0 1")
@@ -174,7 +174,7 @@ def test_swap_of_a_large_database_then_its_keys_are_dirty_but_listed_by_the_shar
         assert sum(len(each.keys) for each in save.keys) < 3 * 5000 / SHARDS
 
 
-def test_memory_when_the_level_rises_then_is_counted_as_after_a_load() -> None:
+def test_memory_accounting_after_an_upgrade_matches_a_freshly_loaded_store() -> None:
     """Members of 0.7.0 count the former overheads, and all must refuse the same writes."""
     store = KeyValueStore()
     agree_on(store, COMPACT_KEYS_LEVEL - 1)
@@ -191,7 +191,7 @@ def test_memory_when_the_level_rises_then_is_counted_as_after_a_load() -> None:
 
 
 @pytest.mark.parametrize("line", ["UNLINK k", "DEL k", "SET k v", "PEXPIREAT k 1", "FLUSHALL"])
-def test_large_collection_when_it_goes_then_cron_frees_its_blocks(
+def test_deleted_large_collection_is_freed_lazily(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blocks, "_LAZY_BLOCKS_MIN", 10)
@@ -209,7 +209,7 @@ def test_large_collection_when_it_goes_then_cron_frees_its_blocks(
     assert getrefcount(block) == references - 1
 
 
-def test_flush_of_many_large_values_then_visits_none_and_leaves_the_same_state(
+def test_flushall_drops_large_values_in_bulk_with_the_same_resulting_state(
     tmp_path: Path,
 ) -> None:
     """The same as on a member of 0.7.0, which drops them one by one."""

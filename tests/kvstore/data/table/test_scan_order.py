@@ -34,7 +34,7 @@ def scan(store: KeyValueStore, cursor: bytes, *options: bytes) -> tuple[bytes, l
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_scan_when_keys_change_and_nodes_alternate_then_misses_no_key_that_stays(
+def test_scan_misses_no_stable_key_across_writes_and_different_nodes(
     seed: int,
 ) -> None:
     """The guarantee of SCAN: what is there from the first call to the last is returned."""
@@ -65,7 +65,7 @@ def test_scan_when_keys_change_and_nodes_alternate_then_misses_no_key_that_stays
     assert seen >= set(staying)
 
 
-def test_scan_when_nothing_changes_then_returns_each_key_once() -> None:
+def test_scan_of_an_unchanged_keyspace_returns_each_key_once() -> None:
     """Also if a key was deleted and came back. A cursor can be read by JavaScript."""
     store = KeyValueStore()
     keys = names("key", 1000)
@@ -87,7 +87,7 @@ def test_scan_when_nothing_changes_then_returns_each_key_once() -> None:
     assert calls > 30
 
 
-def test_scan_within_a_transaction_then_deletes_no_expired_key() -> None:
+def test_scan_in_a_transaction_deletes_no_expired_key() -> None:
     """Which keys a call meets is another matter on each node, and their states must stay equal."""
     store = KeyValueStore()
     write(store, b"SET", b"a", b"1", b"PX", b"5")
@@ -101,7 +101,7 @@ def test_scan_within_a_transaction_then_deletes_no_expired_key() -> None:
     assert len(store) == 2
 
 
-def test_order_when_many_keys_have_come_and_gone_then_is_given_up() -> None:
+def test_scan_index_is_discarded_after_many_inserts_and_deletes() -> None:
     """Writes pay for it. A scan makes a new one."""
     store = KeyValueStore()
     order = store.keys._table.scan_order()
@@ -112,7 +112,7 @@ def test_order_when_many_keys_have_come_and_gone_then_is_given_up() -> None:
     assert store.keys._table.scan_order() is not order
 
 
-def test_page_when_keys_are_long_then_has_fewer() -> None:
+def test_scan_returns_smaller_pages_for_long_keys() -> None:
     """All of them are compared with a pattern while the store is held."""
     order = ScanOrder([[name.ljust(60_000) for name in names("key", 200)]])
     page, position = order.page(0, 1000)
@@ -124,7 +124,7 @@ def test_page_when_keys_are_long_then_has_fewer() -> None:
     assert len(page) == 200
 
 
-def test_first_scan_of_a_large_table_then_sorts_only_one_shard() -> None:
+def test_first_scan_of_a_large_keyspace_sorts_only_one_shard() -> None:
     store = KeyValueStore()
     store.keys.load((key, 1, 0, b"") for key in names("key", 20_000))
 
@@ -134,7 +134,7 @@ def test_first_scan_of_a_large_table_then_sorts_only_one_shard() -> None:
     assert 0 < positions.call_count < 200
 
 
-def test_randomkey_when_called_often_then_gives_many_keys() -> None:
+def test_repeated_randomkey_returns_nearly_every_key() -> None:
     """Every key can be drawn."""
     store = KeyValueStore()
     keys = names("key", 100)

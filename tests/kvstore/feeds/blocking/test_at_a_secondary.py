@@ -15,7 +15,7 @@ from tests.support.processes.cluster import eventually
 
 
 @pytest.mark.slow
-def test_push_at_the_waiters_node_then_one_message_takes_both_to_the_primary(
+def test_secondary_forwards_a_push_and_the_pop_it_unblocks_in_one_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So they share a commit."""

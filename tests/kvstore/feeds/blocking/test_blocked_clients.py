@@ -65,7 +65,9 @@ def come_from_elsewhere(node: PromptNode, line: str) -> None:
     node.machine.apply([])  # notifies the observers
 
 
-def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, wait: Wait) -> None:
+def test_blpop_clients_get_pushed_elements_in_the_order_they_blocked(
+    server: TCPServer, wait: Wait
+) -> None:
     first, second, third = (wait("BLPOP q 0") for _ in range(3))
 
     client_of(server).rpush("q", 1, 2)
@@ -91,7 +93,7 @@ def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, w
         ("BLPOP a 0", "EVAL return(redis.call('RPUSH','a','x')) 0", "*2 $1 a $1 x"),
     ],
 )
-def test_each_command_then_it_gets_what_comes(
+def test_each_blocking_command_wakes_with_the_newly_added_element(
     server: TCPServer, wait: Wait, line: str, push: str, reply: str
 ) -> None:
     client = wait(line)
@@ -115,7 +117,7 @@ def test_each_command_then_it_gets_what_comes(
         ),
     ],
 )
-def test_consumer_of_a_group_then_it_is_notified_if_nothing_can_come(
+def test_blocked_xreadgroup_wakes_when_its_stream_or_group_changes(
     server: TCPServer, wait: Wait, change: str, reply: str
 ) -> None:
     client_of(server).xgroup_create("s", "g", mkstream=True)
@@ -126,7 +128,9 @@ def test_consumer_of_a_group_then_it_is_notified_if_nothing_can_come(
     assert client.file.readline() == f"{reply}\r\n".encode()
 
 
-def test_transaction_then_only_what_it_leaves_is_given(server: TCPServer, wait: Wait) -> None:
+def test_blpop_does_not_get_an_element_pushed_and_popped_in_one_transaction(
+    server: TCPServer, wait: Wait
+) -> None:
     client = wait("BLPOP q 0")
     with client_of(server).pipeline() as pipe:
         pipe.rpush("q", "gone")
@@ -138,7 +142,7 @@ def test_transaction_then_only_what_it_leaves_is_given(server: TCPServer, wait: 
     client.expect("*2 $1 q $5 there")
 
 
-def test_client_that_has_left_then_the_next_one_gets_the_element(
+def test_pushed_element_skips_blocked_clients_that_have_disconnected(
     server: TCPServer, wait: Wait
 ) -> None:
     """The connection may have more requests on the way, which are not done any more."""
@@ -156,7 +160,7 @@ def test_client_that_has_left_then_the_next_one_gets_the_element(
     assert client_of(server).get("k") is None
 
 
-def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
+def test_requests_pipelined_behind_blpop_are_answered_after_the_pop(
     server: TCPServer, wait: Wait
 ) -> None:
     client = wait("BLPOP q 0")
@@ -170,7 +174,7 @@ def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
 @pytest.mark.parametrize(
     "line", ["BLPOP q 0.01", "BLMOVE q r LEFT LEFT 0.01", "XREAD BLOCK 1 STREAMS s $"]
 )
-def test_time_that_is_over_then_null(
+def test_blocking_command_returns_null_at_its_timeout(
     clock: SteppedClock, server: TCPServer, wait: Wait, line: str
 ) -> None:
     client = wait(line)
@@ -181,7 +185,7 @@ def test_time_that_is_over_then_null(
     assert blocked(server) == 0
 
 
-def test_time_without_end_then_the_node_goes_on(server: TCPServer, wait: Wait) -> None:
+def test_blpop_with_a_huge_timeout_still_gets_its_element(server: TCPServer, wait: Wait) -> None:
     """``epoll`` can't wait for as long as a client may."""
     client = wait("BLPOP q 1000000000")
 
@@ -190,7 +194,7 @@ def test_time_without_end_then_the_node_goes_on(server: TCPServer, wait: Wait) -
     client.expect("*2 $1 q $1 1")
 
 
-def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
+def test_blpop_gets_an_element_pushed_at_another_node_when_client_pause_ends(
     clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """No request comes to this node that would notice the end of the pause."""
@@ -204,7 +208,7 @@ def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
 
 
 @pytest.mark.parametrize(("only_writes", "left"), [(True, 1), (False, 2)])
-def test_pause_then_who_reads_waits_only_if_all_are_paused(
+def test_client_pause_write_holds_back_blpop_but_not_blocked_xread(
     server: TCPServer, node: PromptNode, wait: Wait, only_writes: bool, left: int
 ) -> None:
     reader, taker = wait("XREAD BLOCK 0 STREAMS s $"), wait("BLPOP q 0")
@@ -222,7 +226,7 @@ def test_pause_then_who_reads_waits_only_if_all_are_paused(
     taker.expect("*2 $1 q $1 1")
 
 
-def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
+def test_xread_block_returns_existing_entries_during_client_pause_write(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Redis answers it at once."""
@@ -236,7 +240,7 @@ def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
     client.expect("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
-def test_time_that_is_over_while_writes_are_paused_then_null(
+def test_blpop_times_out_during_client_pause_write_despite_a_new_element(
     clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """Though there is an element: as in Redis, the time of those who wait goes on."""
@@ -249,7 +253,7 @@ def test_time_that_is_over_while_writes_are_paused_then_null(
     client.expect("*-1")
 
 
-def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
+def test_blpop_on_a_non_empty_list_does_not_time_out_during_client_pause(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """It has not waited for an element, so its time does not count."""
@@ -279,7 +283,7 @@ def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
     assert result[0] == [b"q", b"1"]
 
 
-def test_first_one_may_not_take_it_any_more_then_the_next_one_gets_it(
+def test_element_goes_to_the_next_blocked_client_if_the_first_lost_its_permission(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     operator = client_of(server)
@@ -299,7 +303,7 @@ def test_first_one_may_not_take_it_any_more_then_the_next_one_gets_it(
 
 
 @pytest.mark.parametrize("wait_s", ["0", "0.001"])
-def test_no_primary_then_a_new_request_gets_an_error(
+def test_blpop_without_a_primary_gets_a_loading_error(
     server: TCPServer, node: PromptNode, wait_s: str
 ) -> None:
     """There is an element, and nobody who could give it away."""
@@ -313,7 +317,7 @@ def test_no_primary_then_a_new_request_gets_an_error(
     assert client.file.readline().startswith(b"-LOADING")
 
 
-def test_node_without_contact_to_a_primary_then_its_clients_wait_elsewhere(
+def test_node_that_lost_the_primary_disconnects_its_blocked_clients(
     server: TCPServer, wait: Wait
 ) -> None:
     client = wait("BLPOP q 0")
@@ -323,7 +327,9 @@ def test_node_without_contact_to_a_primary_then_its_clients_wait_elsewhere(
     assert client.file.readline() == b""
 
 
-def test_primary_that_may_come_soon_then_clients_wait_on(server: TCPServer, wait: Wait) -> None:
+def test_blocked_clients_stay_connected_while_an_election_may_still_succeed(
+    server: TCPServer, wait: Wait
+) -> None:
     """Here the first election has failed, so that it is repeated."""
     client = wait("BLPOP q 0")
 
@@ -333,9 +339,7 @@ def test_primary_that_may_come_soon_then_clients_wait_on(server: TCPServer, wait
     client.expect("*2 $1 q $1 1")
 
 
-def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
-    server: TCPServer, wait: Wait
-) -> None:
+def test_served_blocked_client_is_freed_before_its_timeout(server: TCPServer, wait: Wait) -> None:
     """What the client has got may be large."""
     client = wait("BLPOP q 3600")
     (waiter,) = (ref(each.blocked) for each in server.service.clients.values() if each.blocked)
@@ -347,7 +351,7 @@ def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
 
 
 @pytest.mark.parametrize("line", ["BLPOP q 0", "XREAD BLOCK 0 STREAMS s $"])
-def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
+def test_time_spent_blocked_does_not_count_as_client_idle_time(
     clock: SteppedClock, server: TCPServer, wait: Wait, line: str
 ) -> None:
     """CONFIG SET timeout would end the connection while it works on what it got."""
@@ -362,7 +366,7 @@ def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
     assert " idle=0 " in client.describe()
 
 
-def test_memory_is_short_then_an_element_still_moves_to_another_list(
+def test_blocked_blmove_is_served_above_maxmemory(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     client = wait("BLMOVE q r LEFT RIGHT 0")
@@ -373,7 +377,7 @@ def test_memory_is_short_then_an_element_still_moves_to_another_list(
     client.expect("$1 1")
 
 
-def test_entry_that_is_deleted_at_once_then_a_reader_has_it_all_the_same(
+def test_blocked_xread_gets_an_entry_that_is_deleted_right_after_xadd(
     server: TCPServer, wait: Wait
 ) -> None:
     client, other = wait("XREAD COUNT 5 BLOCK 0 STREAMS a b $ $"), RawClient(server)
@@ -383,7 +387,7 @@ def test_entry_that_is_deleted_at_once_then_a_reader_has_it_all_the_same(
     client.expect("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
-def test_clients_that_feed_each_other_then_one_entry_has_all_that_they_do(
+def test_chain_of_blocked_list_moves_is_served_in_one_log_entry(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """So nobody can write between these steps."""
@@ -408,7 +412,7 @@ def test_clients_that_feed_each_other_then_one_entry_has_all_that_they_do(
         ),
     ],
 )
-def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
+def test_readers_do_not_see_an_element_whose_blocked_pop_is_in_flight(
     server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch, look: str
 ) -> None:
     """Not even while the log takes long to give it to that client."""
@@ -434,7 +438,7 @@ def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
     reader.expect("*0")
 
 
-def test_no_reply_is_wanted_then_those_before_it_come_at_once(
+def test_blpop_after_client_reply_skip_does_not_delay_earlier_replies(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -447,7 +451,7 @@ def test_no_reply_is_wanted_then_those_before_it_come_at_once(
     client.expect(":1")
 
 
-def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> None:
+def test_blpop_with_too_many_keys_is_refused(server: TCPServer, node: PromptNode) -> None:
     """Handling all of them would take too long for the thread that receives from other nodes."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
@@ -461,7 +465,7 @@ def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> Non
     ("how", "reply"),
     [([], "*-1"), (["ERROR"], "-UNBLOCKED client unblocked via CLIENT UNBLOCK")],
 )
-def test_unblock_then_null_or_an_error(
+def test_client_unblock_ends_blpop_with_null_or_an_error(
     server: TCPServer, wait: Wait, how: list[str], reply: str
 ) -> None:
     client = wait("BLPOP q 0")
@@ -473,7 +477,7 @@ def test_unblock_then_null_or_an_error(
     assert say(server, f"CLIENT UNBLOCK {row['id']}") == 0
 
 
-def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
+def test_one_element_for_many_blocked_clients_puts_one_pop_in_the_log(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     talks = [wait("BLPOP q 0") for _ in range(10)]
@@ -486,7 +490,7 @@ def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
     assert commands.count(b"DELIVER") == 1
 
 
-def test_no_primary_for_a_moment_then_nobody_notices(
+def test_blocked_pop_is_retried_after_a_brief_loss_of_the_primary(
     clock: SteppedClock, node: PromptNode, wait: Wait
 ) -> None:
     client = wait("BLPOP q 0")
@@ -498,7 +502,7 @@ def test_no_primary_for_a_moment_then_nobody_notices(
     client.expect("*2 $1 q $1 1")
 
 
-def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
+def test_blpop_on_a_lagging_node_gets_an_element_committed_before_the_call(
     clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The element existed before the client came, but this node has not applied it yet."""
@@ -518,7 +522,7 @@ def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
     assert client.file.readline() == b"*2\r\n"
 
 
-def test_all_keys_go_while_a_client_leaves_then_the_others_are_still_checked() -> None:
+def test_flush_still_wakes_watched_keys_while_a_blocked_client_leaves() -> None:
     """Entries may be applied by another thread than the one that lets clients leave."""
     changes = DirtyTracker[bytes](Table.KEY)
     awaited: dict[bytes, object] = {}
@@ -536,7 +540,7 @@ def test_all_keys_go_while_a_client_leaves_then_the_others_are_still_checked() -
     assert (0, b"k") in changes.woken
 
 
-def test_stream_that_is_named_twice_then_each_id_counts(
+def test_xread_honors_each_id_of_a_stream_that_is_named_twice(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -550,7 +554,9 @@ def test_stream_that_is_named_twice_then_each_id_counts(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("real_time")
-def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> None:
+def test_kvstore_client_blocks_for_longer_than_its_request_timeout(
+    server: TCPServer, node: PromptNode
+) -> None:
     """For longer than it waits for other answers."""
     agree_on(node.store, PROGRAM.level)
     address = f"127.0.0.1:{server.socket.getsockname()[1]}"
@@ -586,7 +592,7 @@ def hold_write(server: TCPServer, *lines: str) -> RawClient:
         ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XADD s 1-1 f v", "*1 *2 $1 s *1 *2 $3 1-1"),
     ],
 )
-def test_push_that_is_in_flight_then_the_pop_follows_it_at_once(
+def test_blocked_pop_is_proposed_before_the_push_commits(
     server: TCPServer, wait: Wait, line: str, push: str, reply: str
 ) -> None:
     client_of(server).xgroup_create("s", "g", mkstream=True)
@@ -613,7 +619,7 @@ def test_push_that_is_in_flight_then_the_pop_follows_it_at_once(
         ("MULTI; SELECT 1; MOVE p 0; SELECT 0; RPUSH q y; EXEC", False, "p"),
     ],
 )
-def test_push_that_ends_a_request_then_the_pop_follows_unless_an_earlier_command_may_serve_it(
+def test_pop_is_proposed_early_only_if_no_command_before_the_push_may_serve_it(
     server: TCPServer, node: PromptNode, wait: Wait, commands: str, is_early: bool, key: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -630,7 +636,7 @@ def test_push_that_ends_a_request_then_the_pop_follows_unless_an_earlier_command
     client.expect(f"*2 $1 {key} $1 x")
 
 
-def test_push_that_serves_many_clients_then_a_step_answers_only_some(
+def test_blocked_clients_are_answered_in_bounded_batches(
     server: TCPServer, wait: Wait, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waiting = [wait("BLPOP q 0") for _ in range(7)]
@@ -652,7 +658,7 @@ def test_push_that_serves_many_clients_then_a_step_answers_only_some(
     assert max(answered) == 2
 
 
-def test_entry_that_many_readers_wait_for_then_equal_commands_are_executed_once(
+def test_identical_blocked_xreads_are_executed_once(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     readers = [wait("XREAD BLOCK 0 STREAMS s 0") for _ in range(3)]
@@ -672,7 +678,9 @@ def test_entry_that_many_readers_wait_for_then_equal_commands_are_executed_once(
     assert read.call_count == 2
 
 
-def test_push_that_fails_then_the_client_keeps_its_position(server: TCPServer, wait: Wait) -> None:
+def test_blocked_client_keeps_its_queue_position_when_a_push_fails(
+    server: TCPServer, wait: Wait
+) -> None:
     """The early pop meets a string. A blocked client is never told WRONGTYPE for its own key."""
     first, _second = wait("BLPOP q 0"), wait("BLPOP q 0")
     say(server, "SET q x")
@@ -689,7 +697,7 @@ def test_push_that_fails_then_the_client_keeps_its_position(server: TCPServer, w
     first.expect("*2 $1 q $1 1")
 
 
-def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_the_next_pops(
+def test_pop_ack_shares_a_log_entry_with_the_next_pop_while_writes_are_in_flight(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     client = wait("BLPOP q 0")
@@ -706,7 +714,7 @@ def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_t
     assert [b"DELIVER", b"DELIVERED"] in entries
 
 
-def test_element_that_comes_soon_then_the_primary_needs_no_read_barrier(
+def test_blpop_served_soon_at_the_primary_needs_no_read_barrier(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     node.read_errors.append(NoLeaderError())
@@ -719,7 +727,7 @@ def test_element_that_comes_soon_then_the_primary_needs_no_read_barrier(
 
 
 @pytest.mark.parametrize("wait_s", [CONFIRM_DELAY_S / 2, 0])
-def test_primary_that_was_deposed_then_its_client_gets_an_error_and_no_null(
+def test_blpop_at_a_deposed_primary_gets_an_error_instead_of_null(
     server: TCPServer, node: PromptNode, clock: SteppedClock, wait: Wait, wait_s: float
 ) -> None:
     """The new primary may have an element. The barrier comes at the timeout or after the delay."""

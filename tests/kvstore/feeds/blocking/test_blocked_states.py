@@ -226,7 +226,7 @@ def check_run(directory: Path, seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_random_events_then_each_client_ends_once_and_each_transition_occurs(
+def test_each_blocked_client_finishes_exactly_once_under_random_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No element is lost or duplicated either."""
@@ -249,7 +249,7 @@ def test_random_events_then_each_client_ends_once_and_each_transition_occurs(
     assert seen == {(event, state) for event, states in TRANSITIONS.items() for state in states}
 
 
-def test_transition_that_the_table_lacks_then_it_raises() -> None:
+def test_illegal_state_transition_of_a_blocked_client_raises() -> None:
     client = BlockedClient([b"BLPOP", b"q", b"0"], 0, Mock(), Mock(), Mock(), None, began_s=0.0)
 
     with pytest.raises(AssertionError, match="pop_applied in state NEW"):

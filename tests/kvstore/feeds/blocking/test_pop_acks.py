@@ -62,7 +62,7 @@ def close(client: RawClient) -> None:
 @pytest.mark.parametrize("is_settled", [False, True])
 @pytest.mark.parametrize("ending", ["reset", "unread", "kill", "stop"])
 @pytest.mark.slow
-def test_reply_that_has_arrived_then_the_element_stays_taken_however_the_connection_ends(
+def test_delivered_blpop_element_is_not_requeued_however_the_connection_ends(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -93,7 +93,7 @@ def test_reply_that_has_arrived_then_the_element_stays_taken_however_the_connect
     assert node.store.databases[0].get(b"q") is None
 
 
-def test_reply_that_is_read_then_later_replies_that_are_not_do_not_bring_it_back(
+def test_unread_later_replies_do_not_requeue_a_popped_element_that_was_read(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -111,7 +111,7 @@ def test_reply_that_is_read_then_later_replies_that_are_not_do_not_bring_it_back
 
 
 @pytest.mark.parametrize("says_more", [False, True])
-def test_reply_that_is_read_then_the_element_stays_with_its_client(
+def test_popped_element_is_not_requeued_when_its_client_reads_it_and_closes(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -134,7 +134,7 @@ def test_reply_that_is_read_then_the_element_stays_with_its_client(
     assert client_of(server).exists("q") == 0
 
 
-def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_goes_on(
+def test_pop_stays_unacknowledged_until_the_client_sends_its_next_request(
     node: PromptNode, waiter: RawClient, push: Callable[[], None], clock: SteppedClock
 ) -> None:
     """So if its node is killed just then, the others know of it."""
@@ -155,7 +155,7 @@ def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_goes
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [1, 20_000_000])
-def test_client_that_leaves_just_before_its_reply_then_the_element_is_requeued(
+def test_popped_element_is_requeued_if_the_client_closes_just_before_the_reply(
     clock: SteppedClock,
     server: TCPServer,
     waiter: RawClient,
@@ -187,7 +187,7 @@ def subscriber(server: TCPServer, node: PromptNode) -> RawClient:
     return client
 
 
-def test_reply_that_fails_in_the_output_buffer_then_the_element_is_requeued(
+def test_popped_element_is_requeued_if_its_reply_fails_in_the_output_buffer(
     clock: SteppedClock, server: TCPServer, subscriber: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output_buffers, "send_nonblocking", Mock(side_effect=BrokenPipeError))
@@ -199,7 +199,7 @@ def test_reply_that_fails_in_the_output_buffer_then_the_element_is_requeued(
 
 
 @pytest.mark.parametrize("at_once", [ConnectionResetError, BlockingIOError])
-def test_reset_that_only_a_push_sees_then_the_element_that_was_read_stays_taken(
+def test_reset_during_a_later_push_message_does_not_requeue_a_delivered_element(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -224,7 +224,7 @@ def test_reset_that_only_a_push_sees_then_the_element_that_was_read_stays_taken(
     assert client_of(server).exists("q") == 0
 
 
-def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
+def test_delivered_element_is_not_requeued_when_its_connection_times_out(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -247,7 +247,7 @@ def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
 
 
 @pytest.mark.slow
-def test_node_that_stops_then_a_client_that_has_read_its_element_keeps_it(
+def test_stopping_node_does_not_requeue_an_element_that_its_client_has_read(
     server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
 ) -> None:
     push()
@@ -262,7 +262,7 @@ def test_node_that_stops_then_a_client_that_has_read_its_element_keeps_it(
     assert has_settled(node)
 
 
-def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
+def test_node_requeues_its_own_unacknowledged_pops_that_it_does_not_track(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
     """The outcome of its request was unknown, or it is from before a restart."""
@@ -277,7 +277,7 @@ def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
     assert sorted(client_of(server).lrange("q", 0, -1)) == ["a", "b"]
 
 
-def test_orphan_is_logged_once_and_proposed_again_only_after_a_failure(
+def test_requeue_of_an_orphaned_pop_is_proposed_again_only_after_a_failure(
     server: TCPServer, node: PromptNode, push: Callable[[], None], monkeypatch, caplog
 ) -> None:
     caplog.set_level("INFO")
@@ -296,7 +296,7 @@ def test_orphan_is_logged_once_and_proposed_again_only_after_a_failure(
     assert caplog.text.count("requeuing elements") == 1
 
 
-def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
+def test_pop_ack_is_not_proposed_while_a_script_runs(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """An entry in between would spoil what the script has seen, and it would run again."""
@@ -315,7 +315,7 @@ def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
     eventually(is_reported, "the log has it")
 
 
-def test_acknowledgment_waits_for_the_commit_of_the_next_write(
+def test_pop_ack_is_deferred_until_the_next_write_commits(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = client_of(server)
@@ -330,7 +330,7 @@ def test_acknowledgment_waits_for_the_commit_of_the_next_write(
 
 
 @pytest.mark.parametrize(("silent_s", "is_requeued"), [(4.9, False), (5.0, True), (None, True)])
-def test_delivery_of_another_node_is_requeued_when_it_is_overdue_and_that_node_silent(
+def test_overdue_unacknowledged_pop_of_a_silent_node_is_requeued(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -359,7 +359,7 @@ def test_delivery_of_another_node_is_requeued_when_it_is_overdue_and_that_node_s
 
 
 @pytest.mark.parametrize("healed_s", [4.0, 4.9, 5.1, 7.0])
-def test_primary_that_was_cut_off_itself_then_gives_the_other_node_time_to_answer(
+def test_primary_waits_after_its_own_partition_before_requeuing_a_peers_pop(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -390,7 +390,7 @@ def test_primary_that_was_cut_off_itself_then_gives_the_other_node_time_to_answe
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "cut off"])
 @pytest.mark.slow
-def test_node_that_hangs_just_before_the_reply_then_it_sends_only_what_was_not_requeued(
+def test_node_that_hung_sends_a_popped_element_only_if_it_was_not_requeued(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -413,7 +413,7 @@ def test_node_that_hangs_just_before_the_reply_then_it_sends_only_what_was_not_r
     assert waiter.file.readline() == (b"*2\r\n" if meanwhile == "nothing" else b"")
 
 
-def test_late_result_that_the_log_does_not_confirm_then_the_client_waits_on(
+def test_late_pop_result_that_the_log_cannot_confirm_is_requeued_and_retried(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -435,7 +435,7 @@ def test_late_result_that_the_log_does_not_confirm_then_the_client_waits_on(
     assert any(b"REQUEUE" in data for data in node.entries)
 
 
-def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
+def test_partitioned_node_does_not_deliver_an_element_that_was_requeued_meanwhile(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -486,7 +486,7 @@ def lose_outcome(
     return unsure
 
 
-def test_unknown_outcome_then_the_client_waits_on_and_gets_the_element(
+def test_blocked_pop_with_an_unknown_outcome_is_retried_and_gets_the_element(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -502,7 +502,7 @@ def test_unknown_outcome_then_the_client_waits_on_and_gets_the_element(
     assert not unsure
 
 
-def test_unread_entry_of_an_older_node_then_its_element_can_be_requeued(
+def test_unread_pop_logged_by_an_older_version_is_requeued(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)

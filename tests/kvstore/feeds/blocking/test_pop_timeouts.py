@@ -97,7 +97,7 @@ def cut_off_at_ack(program: Program, node_program: Program) -> ExitStack:
 @PLAIN_WAYS
 @EITHER_SIZE
 @simulated
-def test_plain_worker_gets_its_job_after_minutes_without_network(way, size_bytes) -> None:
+def test_blocked_worker_gets_its_job_after_minutes_without_network(way, size_bytes) -> None:
     node, worker, received = start_plain_worker(way)
 
     with network.cut((worker.machine, None)):
@@ -112,7 +112,7 @@ def test_plain_worker_gets_its_job_after_minutes_without_network(way, size_bytes
 @PLAIN_WAYS
 @pytest.mark.parametrize("size_bytes", [100_000, 1_000_000])  # more than its own kernel takes
 @simulated
-def test_plain_worker_that_is_stopped_keeps_its_job_while_its_host_answers(way, size_bytes) -> None:
+def test_frozen_worker_keeps_its_job_while_its_host_answers_keepalives(way, size_bytes) -> None:
     node, worker, received = start_plain_worker(way, keepalive_s=10)
 
     worker.freeze()
@@ -128,7 +128,7 @@ def test_plain_worker_that_is_stopped_keeps_its_job_while_its_host_answers(way, 
 @PLAIN_WAYS
 @EITHER_SIZE
 @simulated
-def test_job_of_a_dead_plain_worker_returns_after_twice_tcp_keepalive(way, size_bytes) -> None:
+def test_job_of_a_dead_worker_is_requeued_after_twice_tcp_keepalive(way, size_bytes) -> None:
     node, worker, received = start_plain_worker(way, keepalive_s=15)
 
     with network.cut((worker.machine, None)):
@@ -144,7 +144,7 @@ def test_job_of_a_dead_plain_worker_returns_after_twice_tcp_keepalive(way, size_
 
 @pytest.mark.parametrize("has_outage", [False, True])
 @simulated
-def test_session_outlives_the_wait_for_a_dead_worker_behind_the_proxy(has_outage) -> None:
+def test_proxy_session_lives_long_enough_to_requeue_a_dead_workers_job(has_outage) -> None:
     """In the outage, some of the proxy's renewals are lost."""
     node, worker, _ = start_plain_worker("proxy", keepalive_s=330)
 
@@ -164,7 +164,7 @@ def test_session_outlives_the_wait_for_a_dead_worker_behind_the_proxy(has_outage
 
 @EITHER_WAY
 @simulated
-def test_worker_that_has_had_a_slow_job_is_still_closed_when_its_host_dies(way) -> None:
+def test_keepalive_still_closes_a_dead_worker_after_one_slow_job_delivery(way) -> None:
     node, address, _ = serve(way)
     node.call("CONFIG", "SET", "tcp-keepalive", 10)
 
@@ -186,7 +186,9 @@ def test_worker_that_has_had_a_slow_job_is_still_closed_when_its_host_dies(way) 
 
 @EITHER_SIZE
 @simulated
-def test_job_for_a_silent_library_returns_within_a_minute(size_bytes) -> None:
+def test_job_for_an_unreachable_kvstore_redis_client_is_requeued_within_a_minute(
+    size_bytes,
+) -> None:
     network.buffer_bytes = 64 << 10
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {})
@@ -202,7 +204,7 @@ def test_job_for_a_silent_library_returns_within_a_minute(size_bytes) -> None:
 
 @EITHER_WAY
 @simulated
-def test_long_job_may_take_more_than_a_minute_to_arrive(way) -> None:
+def test_large_job_may_take_more_than_a_minute_to_reach_a_slow_reader(way) -> None:
     network.buffer_bytes = 64 << 10
     node, address, _ = serve(way)
     node.call("RPUSH", "q", "x" * 300_000 + "end")
@@ -218,7 +220,7 @@ def test_long_job_may_take_more_than_a_minute_to_arrive(way) -> None:
 
 
 @simulated
-def test_job_of_a_stopped_library_goes_to_another_worker_and_not_to_both() -> None:
+def test_job_of_a_frozen_kvstore_redis_client_goes_only_to_another_worker() -> None:
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {})
 
@@ -234,7 +236,7 @@ def test_job_of_a_stopped_library_goes_to_another_worker_and_not_to_both() -> No
 
 
 @simulated
-def test_library_returns_the_job_of_a_timed_out_call_after_many_failover_timeouts() -> None:
+def test_kvstore_redis_requeues_the_job_of_a_timed_out_pop_after_a_long_outage() -> None:
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {"failover_timeout": 5, "socket_timeout": 3})
 
@@ -248,7 +250,7 @@ def test_library_returns_the_job_of_a_timed_out_call_after_many_failover_timeout
 
 @pytest.mark.parametrize("decodes", [False, True])
 @simulated
-def test_library_that_gives_up_hands_out_its_job_and_goes_on(decodes) -> None:
+def test_kvstore_redis_delivers_a_popped_job_when_its_ack_times_out(decodes) -> None:
     node, address, _ = serve("node")
     options = {"failover_timeout": 2, "socket_timeout": None, "decode_responses": decodes}
     jobs = []
@@ -272,7 +274,7 @@ def test_library_that_gives_up_hands_out_its_job_and_goes_on(decodes) -> None:
 
 @pytest.mark.parametrize("reason", ["no node serves", "the session is gone"])
 @simulated
-def test_proxy_that_gives_up_hands_out_its_job(reason) -> None:
+def test_proxy_delivers_a_popped_job_when_its_ack_cannot_be_confirmed(reason) -> None:
     node, address, proxy = serve("proxy")
     _, jobs = start_worker(address)
 
@@ -296,7 +298,7 @@ def drop_sessions_first(sessions: BatchSessions, fence: Callable, *args: int) ->
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 @simulated
-def test_job_that_the_proxy_hands_out_while_it_is_cut_off_from_all_arrives_later(
+def test_job_held_by_a_fully_partitioned_proxy_reaches_its_worker_afterwards(
     is_stopped,
 ) -> None:
     node, address, proxy = serve("proxy")
@@ -316,7 +318,7 @@ def test_job_that_the_proxy_hands_out_while_it_is_cut_off_from_all_arrives_later
     "outage_s", [1, 25]
 )  # after 25 s, the failover timeout comes before the exit
 @simulated
-def test_stopping_proxy_hands_out_a_job_whose_ack_is_unanswered(outage_s) -> None:
+def test_stopping_proxy_delivers_a_popped_job_whose_ack_is_unanswered(outage_s) -> None:
     node, address, proxy = serve("proxy")
     _, jobs = start_worker(address)
 
@@ -331,7 +333,7 @@ def test_stopping_proxy_hands_out_a_job_whose_ack_is_unanswered(outage_s) -> Non
 
 
 @simulated
-def test_proxy_hands_out_its_job_before_a_second_signal_ends_it() -> None:
+def test_proxy_delivers_a_popped_job_before_a_second_sigterm_ends_the_process() -> None:
     node, address, proxy = serve("proxy")
     _, jobs = start_worker(address)
 
@@ -346,7 +348,7 @@ def test_proxy_hands_out_its_job_before_a_second_signal_ends_it() -> None:
 
 
 @simulated
-def test_stopping_proxy_returns_a_job_that_has_not_reached_its_worker() -> None:
+def test_stopping_proxy_requeues_a_job_that_has_not_reached_its_worker() -> None:
     node, address, proxy = serve("proxy")
     worker, _ = start_worker(address)
 

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_pop_when_refused_after_its_timeout_then_it_still_gets_the_element():
+def test_blpop_refused_by_a_concurrent_acl_change_is_retried_past_its_timeout():
     cluster = Cluster.found()
     for node in cluster.nodes:
         node.disk.sync_s = 0.05  # so the change is still in flight when the pop follows it

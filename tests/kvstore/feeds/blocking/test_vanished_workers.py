@@ -146,7 +146,7 @@ def scene() -> Iterator[Scene]:
         yield Scene(cluster, connect("primary"), connect)
 
 
-def test_workers_when_they_have_vanished_then_they_take_no_later_job(scene: Scene) -> None:
+def test_blocked_workers_whose_host_vanished_take_no_later_job(scene: Scene) -> None:
     workers = scene.workers(KINDS, *WAYS)
 
     for worker in workers:
@@ -159,7 +159,7 @@ def test_workers_when_they_have_vanished_then_they_take_no_later_job(scene: Scen
 
 
 @pytest.mark.exhaustive
-def test_job_when_it_stays_unacknowledged_then_a_later_reset_does_not_lose_it(scene: Scene) -> None:
+def test_job_sent_to_a_down_host_is_requeued_when_the_connection_resets(scene: Scene) -> None:
     """The machine is down when the job is sent, and comes back without its connections."""
     workers = scene.workers(POPS, *WAYS)
 
@@ -173,7 +173,7 @@ def test_job_when_it_stays_unacknowledged_then_a_later_reset_does_not_lose_it(sc
     scene.await_counts(workers, 1)
 
 
-def test_outage_when_it_is_short_then_workers_stay_and_get_their_job_once(scene: Scene) -> None:
+def test_blocked_workers_get_their_job_exactly_once_after_a_short_outage(scene: Scene) -> None:
     """Meanwhile a node leaves the job to others. That they close with a reset repeats nothing."""
     direct = scene.workers(KINDS, *(way for way in WAYS if way != "proxy"))
     proxied = Worker(KINDS[0], scene.connect("proxy"), scene.operator)
@@ -200,7 +200,7 @@ def test_outage_when_it_is_short_then_workers_stay_and_get_their_job_once(scene:
 
 
 @pytest.mark.exhaustive
-def test_workers_with_tls_when_they_vanish_before_or_after_a_job_is_sent_then_it_stays(
+def test_job_stays_queued_when_its_tls_worker_vanishes(
     tmp_path: Path,
 ) -> None:
     files = make_certificates(tmp_path)

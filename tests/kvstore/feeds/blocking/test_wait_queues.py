@@ -55,13 +55,13 @@ def requests(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
     ],
     ids=["chain", "circle", "itself", "long-chain", "first-in-the-queue"],
 )
-def test_element_that_clients_pass_on_then_all_of_them_are_served_at_once(
+def test_chain_of_blocked_list_moves_is_served_in_one_round(
     lines: tuple[Line, ...], wanted: tuple[int, ...]
 ) -> None:
     assert requests(*lines, woken="a", writes=("RPUSH a x",)) == [lines[each] for each in wanted]
 
 
-def test_key_that_was_ready_before_then_it_comes_before_one_that_is_fed() -> None:
+def test_blpop_is_served_from_a_ready_key_before_a_key_fed_by_blmove() -> None:
     lines = ("BLPOP c b 0", "BLMOVE a c LEFT LEFT 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -69,9 +69,7 @@ def test_key_that_was_ready_before_then_it_comes_before_one_that_is_fed() -> Non
     assert asked == ["BLMOVE a c LEFT LEFT 0", "BLPOP b 0"]
 
 
-def test_element_that_goes_back_into_its_list_then_the_next_one_there_comes_before_other_keys() -> (
-    None
-):
+def test_list_rotated_by_blmove_serves_its_next_waiter_before_other_keys() -> None:
     lines = ("BLPOP b 0", "BLMOVE a a LEFT LEFT 0", "BLMOVE a b LEFT LEFT 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -79,7 +77,7 @@ def test_element_that_goes_back_into_its_list_then_the_next_one_there_comes_befo
     assert asked == [lines[1], lines[2], lines[0]]
 
 
-def test_client_that_is_served_from_another_key_then_the_next_one_gets_the_element() -> None:
+def test_element_goes_to_the_next_waiter_if_the_first_is_served_from_another_key() -> None:
     lines = ("BLPOP a b 0", "BLPOP b 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -87,14 +85,14 @@ def test_client_that_is_served_from_another_key_then_the_next_one_gets_the_eleme
     assert asked == ["BLPOP a 0", "BLPOP b 0"]
 
 
-def test_key_that_holds_something_else_then_nobody_is_to_get_what_can_not_come() -> None:
+def test_blmove_to_a_key_of_the_wrong_type_wakes_no_waiter_of_that_key() -> None:
     """The first one gets an error, and the element stays where it is."""
     lines = ("BLMOVE a b LEFT LEFT 0", "BLPOP b 0")
 
     assert requests(*lines, woken="a", writes=("RPUSH a x", "SET b y")) == [lines[0]]
 
 
-def test_round_in_flight_then_only_new_elements_go_to_the_next_client() -> None:
+def test_element_with_a_pop_in_flight_is_not_assigned_to_a_second_waiter() -> None:
     store, queues = new_store(), WaitQueues[int]({})
     for number in range(3):
         queues.enqueue(number, wait_targets(store.databases[0], [b"BLPOP", b"a", b"0"]))
@@ -118,7 +116,7 @@ def test_round_in_flight_then_only_new_elements_go_to_the_next_client() -> None:
         ("FLUSHALL", True),
     ],
 )
-def test_requests_sent_together_then_a_client_that_waits_comes_before_those_that_could_see_it(
+def test_pipeline_is_split_before_a_command_that_could_overtake_a_blocked_client(
     line: Line, is_cut: bool
 ) -> None:
     queues = WaitQueues[int]({})
@@ -131,7 +129,7 @@ def test_requests_sent_together_then_a_client_that_waits_comes_before_those_that
 
 
 @pytest.mark.parametrize(("line", "is_cut"), [("EVAL code 1 k", False), ("EVAL code 0", True)])
-def test_script_that_names_no_keys_then_clients_that_wait_come_before_what_follows(
+def test_pipeline_is_split_for_blocked_clients_after_a_script_without_keys(
     line: Line, is_cut: bool
 ) -> None:
     """It may have written anything."""

@@ -55,7 +55,7 @@ def port(server: TCPServer, node: PromptNode) -> int:
 
 
 @pytest.mark.parametrize(("blocks", "feeds", "takes"), _KINDS)
-def test_script_that_feeds_an_undeclared_key(
+def test_script_push_to_an_undeclared_key_serves_a_waiter_before_the_next_command(
     port: int, blocks: str, feeds: str, takes: str
 ) -> None:
     assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])
@@ -77,11 +77,15 @@ def test_script_that_feeds_an_undeclared_key(
         ],
     ],
 )
-def test_other_request_paths_to_an_undeclared_key(port: int, requests: list[list[str]]) -> None:
+def test_blocked_client_precedes_pipelined_pops_with_fcall_multi_and_swapdb(
+    port: int, requests: list[list[str]]
+) -> None:
     assert _last_reply(port, "BLPOP q 0", requests) is None
 
 
-def test_scripts_that_feed_nobody_still_share_an_entry(port: int, node: PromptNode) -> None:
+def test_pipelined_scripts_that_wake_no_blocked_client_share_log_entries(
+    port: int, node: PromptNode
+) -> None:
     counting = [[*_SCRIPT, "INCR", "undeclared"]] * 50
 
     assert _last_reply(port, "BLPOP q 0", counting) == 50
@@ -90,7 +94,7 @@ def test_scripts_that_feed_nobody_still_share_an_entry(port: int, node: PromptNo
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_script_at_a_secondary_that_feeds_an_undeclared_key(trio: Cluster) -> None:
+def test_script_push_at_a_secondary_serves_a_waiter_before_the_next_command(trio: Cluster) -> None:
     port = trio.address(trio.secondaries()[0]).port
     for blocks, feeds, takes in _KINDS:
         assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])

@@ -68,13 +68,13 @@ def _spelled(commands: list[Argv]) -> str:
         ("", "SYSTEM x 0 y", ""),
     ],
 )
-def test_command_becomes_what_means_the_same_everywhere(
+def test_commands_are_rewritten_deterministically_for_redis_replicas(
     setup: str, command: str, expected: str
 ) -> None:
     assert _spelled(_effects(setup, command)) == expected
 
 
-def test_keys_that_have_expired_are_deleted_before_the_command() -> None:
+def test_replica_gets_del_for_an_expired_key_before_the_command_that_touches_it() -> None:
     """A replica waits for that."""
     setup = "SET n 5 PX 10\nIN 2 SET k 1 PX 10\nSET k 2"
 
@@ -85,7 +85,7 @@ def test_keys_that_have_expired_are_deleted_before_the_command() -> None:
     )
 
 
-def test_database_that_is_emptied_after_a_watched_key_has_expired_is_emptied_at_a_replica() -> None:
+def test_replica_gets_the_flushdb_of_a_transaction_whose_watched_key_expired() -> None:
     store = new_store()
     write_lines(store, "SET a 1", "SET k 1 PX 10")
     heard = RecordedEffects(store)
@@ -96,7 +96,7 @@ def test_database_that_is_emptied_after_a_watched_key_has_expired_is_emptied_at_
     assert _spelled(heard.take()) == "DEL k\nFLUSHDB"
 
 
-def test_fields_that_have_expired_are_deleted_when_they_are_purged() -> None:
+def test_replica_gets_hdel_when_expired_hash_fields_are_purged() -> None:
     """Until then a replica has them: Redis 7.0 knows no fields that expire."""
     setup = "HSET h f 1 g 2\nHPEXPIRE h 10 FIELDS 1 f"
 
@@ -104,14 +104,14 @@ def test_fields_that_have_expired_are_deleted_when_they_are_purged() -> None:
     assert _spelled(_effects(setup, "HINCRBY h f 1", after_ms=10)) == "HSET h f 1"
 
 
-def test_range_of_names_that_is_removed_where_scores_differ_then_the_set_comes_whole() -> None:
+def test_zremrangebylex_on_mixed_scores_is_replicated_as_restore() -> None:
     """What Redis finds in that case is nondeterministic."""
     (restore,) = _effects("ZADD z 1 a 2 b 3 c", "ZREMRANGEBYLEX z [a [a")
 
     assert restore[0] == b"RESTORE"
 
 
-def test_collection_that_is_recreated_is_sent_whole() -> None:
+def test_sort_store_is_replicated_as_restore() -> None:
     dump = encode_dump(ListValue([b"1", b"2"]))
 
     assert _effects("RPUSH l 2 1", "SORT l STORE m") == [
@@ -119,7 +119,7 @@ def test_collection_that_is_recreated_is_sent_whole() -> None:
     ]
 
 
-def test_dump_that_redis_7_would_refuse_is_replaced() -> None:
+def test_restore_payload_that_redis_7_would_refuse_is_rewritten_for_replicas() -> None:
     """Here of a hash with a field that expires."""
     store = new_store()
     heard = RecordedEffects(store)
@@ -134,7 +134,7 @@ def test_dump_that_redis_7_would_refuse_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("level", [7, 8])
-def test_expiry_of_fields_is_replicated_from_level_8_on(level: int) -> None:
+def test_hash_field_expiry_is_replicated_from_feature_level_8_on(level: int) -> None:
     """Before, nodes of version 0.6.0 have to write the same bytes."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", "CLOCK 5000", "HSET h f 1 g 2")
@@ -148,14 +148,14 @@ def test_expiry_of_fields_is_replicated_from_level_8_on(level: int) -> None:
     assert expiries == [[b"h", b"f", b"%d" % (NOW + 5100)]] * (2 if level == 8 else 0)
 
 
-def test_clock_that_goes_back_deletes_what_has_expired_in_the_order_of_names() -> None:
+def test_clock_rollback_replicates_deletes_of_expired_keys_in_sorted_order() -> None:
     """The order in which a node finds them depends on how it got its state."""
     setup = f"SET b 1 PXAT {NOW + 5010}\nSET a 1 PXAT {NOW + 5010}"
 
     assert _spelled(_effects(setup, "CLOCK 0", after_ms=10)) == "DEL a b"
 
 
-def test_entry_of_a_stream_gets_the_id_that_it_has_here() -> None:
+def test_xadd_and_xtrim_are_replicated_with_explicit_ids_and_lengths() -> None:
     setup = "XADD x 1-1 f v\nXADD x 1-2 f v\nXADD x 1-3 f v"
 
     assert _spelled(_effects("", "XADD x * f v")) == f"XADD x {NOW + 5000}-0 f v"
@@ -163,7 +163,7 @@ def test_entry_of_a_stream_gets_the_id_that_it_has_here() -> None:
     assert _spelled(_effects(setup, "XTRIM x MINID 1-2")) == "XTRIM x MAXLEN = 2"
 
 
-def test_entries_that_a_consumer_gets_are_pending_at_a_replica_too() -> None:
+def test_xreadgroup_is_replicated_as_xclaim_and_xgroup_setid() -> None:
     setup = "XADD x 1-1 f v\nXADD x 1-2 f v\nXGROUP CREATE x g 0"
     group = "XGROUP SETID x g 1-2 ENTRIESREAD 2"
 
@@ -175,7 +175,7 @@ def test_entries_that_a_consumer_gets_are_pending_at_a_replica_too() -> None:
     )
 
 
-def test_deleted_entry_that_is_claimed_is_no_longer_pending_at_a_replica() -> None:
+def test_xautoclaim_of_a_deleted_entry_is_replicated_as_xack() -> None:
     setup = "XADD x 1-1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g me STREAMS x >\nXDEL x 1-1"
 
     assert _spelled(_effects(setup, "XAUTOCLAIM x g you 0 0")) == (
@@ -183,7 +183,7 @@ def test_deleted_entry_that_is_claimed_is_no_longer_pending_at_a_replica() -> No
     )
 
 
-def test_level_that_keeps_values_in_another_way_changes_nothing_at_a_replica() -> None:
+def test_feature_level_upgrade_that_reencodes_values_sends_replicas_nothing() -> None:
     store = KeyValueStore()
     write_lines(store, "LEVEL 4 x", f"SET a {_LONG}")
     heard = RecordedEffects(store)

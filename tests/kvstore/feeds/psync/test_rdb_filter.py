@@ -14,7 +14,7 @@ LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 e
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wanted", ["functions", ""])
-def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
+def test_sync_after_rdb_filter_only_sends_an_rdb_without_keys(
     server: TCPServer, node: PromptNode, wanted: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -35,7 +35,7 @@ def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
     assert (LIBRARY.encode() in data) is bool(wanted)
 
 
-def test_filter_when_it_is_unknown_then_it_is_refused(server: TCPServer) -> None:
+def test_replconf_refuses_an_unknown_rdb_filter(server: TCPServer) -> None:
     client = RawClient(server)
     client.send_lines("REPLCONF rdb-filter-only keys")
     assert client.file.readline() == b"-ERR Unrecognized rdb-filter-only option: keys\r\n"

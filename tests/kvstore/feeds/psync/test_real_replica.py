@@ -125,7 +125,7 @@ def trio() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_replica_keeps_all_data_with_one_full_sync_when_nodes_die_and_it_moves(
+def test_redis_replica_needs_only_one_full_sync_across_failovers_and_node_changes(
     trio: Cluster, tmp_path: Path
 ) -> None:
     primary = trio.primary()

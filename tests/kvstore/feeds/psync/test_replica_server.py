@@ -104,7 +104,7 @@ def stream_of(node: PromptNode) -> ReplicaStream:
 
 
 @pytest.mark.slow
-def test_replica_gets_a_full_sync_and_then_all_that_follows(
+def test_replica_gets_a_full_sync_followed_by_later_writes(
     server: TCPServer, client: redis.Redis
 ) -> None:
     client.set("before", 1)
@@ -140,7 +140,7 @@ def test_replica_that_reconnects_gets_a_partial_resync(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["id", "offset", "nonsense"])
-def test_replica_gets_another_full_sync_when_it_knows_what_this_stream_never_had(
+def test_psync_with_an_unknown_id_or_offset_gets_a_full_resync(
     server: TCPServer, files: list[Path], change: str
 ) -> None:
     with closing(FakeReplica(server)) as copy:
@@ -151,7 +151,7 @@ def test_replica_gets_another_full_sync_when_it_knows_what_this_stream_never_had
             assert other.file == b"FILE"
 
 
-def test_one_file_serves_all_replicas_that_come_within_a_minute(
+def test_replicas_that_sync_within_a_minute_share_one_rdb_file(
     server: TCPServer, client: redis.Redis, files: list[Path]
 ) -> None:
     with closing(FakeReplica(server)) as first:
@@ -165,7 +165,7 @@ def test_one_file_serves_all_replicas_that_come_within_a_minute(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("says_more", [True, False], ids=["redis-cli 7", "redis-cli 6"])
-def test_backup_by_redis_cli_has_all_that_was_answered_before_it_asked(
+def test_redis_cli_rdb_backup_has_all_previously_acknowledged_writes(
     server: TCPServer,
     client: redis.Redis,
     files: list[Path],
@@ -186,7 +186,7 @@ def test_backup_by_redis_cli_has_all_that_was_answered_before_it_asked(
         assert saved_by_redis_cli(server, says_more=says_more) == b"2 keys"
 
 
-def test_backup_that_is_asked_for_while_another_file_is_made_gets_the_next_one(
+def test_redis_cli_rdb_backup_does_not_reuse_an_rdb_already_in_progress(
     server: TCPServer, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     began, may_end = threading.Event(), threading.Event()
@@ -227,7 +227,7 @@ def saved_by_redis_cli(server: TCPServer, *, says_more: bool = True) -> bytes:
     raise AssertionError("no file has come")
 
 
-def test_stream_keeps_what_follows_a_full_sync_while_that_is_prepared(
+def test_replication_backlog_keeps_all_writes_made_during_a_full_sync(
     server: TCPServer, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 10)
@@ -246,7 +246,7 @@ def test_stream_keeps_what_follows_a_full_sync_while_that_is_prepared(
             copy.expect(b"SET", b"a", b"%d" % number)
 
 
-def test_replica_is_asked_to_retry_when_the_file_can_not_be_made(
+def test_replica_is_told_to_retry_when_the_rdb_cannot_be_written(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any other error makes Redis try the old SYNC."""
@@ -284,7 +284,7 @@ def test_replica_that_reads_nothing_is_cut_off_and_no_writer_waits(
         eventually(lambda: client.info("replication")["attached_replicas"] == 0, "it is gone")
 
 
-def test_replica_can_not_ask_within_a_transaction(server: TCPServer) -> None:
+def test_psync_is_refused_inside_a_transaction(server: TCPServer) -> None:
     with (client := RawClient(server)).sock:
         client.send_lines("MULTI", "PSYNC ? -1")
 
@@ -311,7 +311,7 @@ def test_info_and_client_list_show_replicas(
         assert [each["flags"] for each in client.client_list(_type="replica")] == ["S"]
 
 
-def test_user_who_may_not_read_all_gets_no_stream(server: TCPServer) -> None:
+def test_psync_is_refused_for_a_user_who_cannot_read_all_keys(server: TCPServer) -> None:
     with (ann := RawClient(server)).sock:
         ann.send_lines("ACL SETUSER ann on >pw +@all ~news:*", "AUTH ann pw", "PSYNC ? -1")
 
@@ -319,7 +319,7 @@ def test_user_who_may_not_read_all_gets_no_stream(server: TCPServer) -> None:
         assert ann.file.readline().startswith(b"-NOPERM ")
 
 
-def test_replica_is_cut_off_when_its_user_may_no_longer_read_all(
+def test_replica_is_disconnected_when_its_user_loses_access_to_some_keys(
     server: TCPServer, files: list[Path]
 ) -> None:
     with closing(FakeReplica(server)) as copy, (admin := RawClient(server)).sock:
@@ -333,7 +333,7 @@ def test_replica_is_cut_off_when_its_user_may_no_longer_read_all(
 
 
 @pytest.mark.slow
-def test_heartbeat_comes_when_there_was_none_for_long(
+def test_idle_replication_stream_carries_periodic_pings(
     server: TCPServer, files: list[Path], clock: SteppedClock
 ) -> None:
     with closing(FakeReplica(server)) as copy:
@@ -344,7 +344,7 @@ def test_heartbeat_comes_when_there_was_none_for_long(
 
 
 @pytest.mark.slow
-def test_stream_ends_when_no_replica_has_come_for_long(
+def test_replication_stream_ends_after_a_long_time_without_replicas(
     node: PromptNode, server: TCPServer, files: list[Path], clock: SteppedClock
 ) -> None:
     with closing(FakeReplica(server)):
@@ -359,7 +359,7 @@ def test_stream_ends_when_no_replica_has_come_for_long(
     assert not node.machine.local.write_observers
 
 
-def test_replicas_get_another_full_sync_when_the_streams_of_two_nodes_differ(
+def test_replicas_get_a_full_resync_when_two_nodes_replication_streams_diverge(
     node: PromptNode, server: TCPServer, files: list[Path]
 ) -> None:
     """To go on would give them wrong data, which nobody would notice."""
@@ -393,7 +393,7 @@ def test_replica_waits_longer_for_each_consecutive_full_sync() -> None:
     assert pace.delay_s(("a", 1)) == 0
 
 
-def test_replica_waits_a_minute_at_most_when_it_comes_a_hundred_times_a_second() -> None:
+def test_full_sync_backoff_is_capped_at_a_minute() -> None:
     """It may be a tool that does not read the answer."""
     now_s = 0.0
     pace = SyncBackoff(Clock(lambda: now_s))
@@ -404,7 +404,7 @@ def test_replica_waits_a_minute_at_most_when_it_comes_a_hundred_times_a_second()
     assert pace.delay_s(("a", 0)) == 60
 
 
-def test_start_deletes_its_own_temporary_directories_and_no_other(tmp_path) -> None:
+def test_startup_deletes_only_its_own_temporary_full_sync_directories(tmp_path) -> None:
     for name in f"{FOLDER}abcdefgh", "copy-20261231":
         (tmp_path / name).mkdir()
 

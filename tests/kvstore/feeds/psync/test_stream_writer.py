@@ -83,7 +83,7 @@ def node(tmp_path: Path) -> Written:
     return node
 
 
-def test_stream_begins_with_the_entry_that_sets_its_id(tmp_path: Path) -> None:
+def test_replication_stream_begins_at_the_log_entry_that_sets_its_id(tmp_path: Path) -> None:
     node = Written(tmp_path)
     node.apply_entry(encode_payload(1, LEVEL))
     node.say("SET a 1")
@@ -94,7 +94,7 @@ def test_stream_begins_with_the_entry_that_sets_its_id(tmp_path: Path) -> None:
     assert node.text.split("\n") == ["", "*3 SET b 2 "]
 
 
-def test_fast_path_sets_are_written_as_their_clients_sent_them(node: Written) -> None:
+def test_fast_path_sets_are_replicated_verbatim(node: Written) -> None:
     data = b"".join(encode_request([b"set", key, b"1"]) for key in (b"a", b"b"))
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
@@ -104,7 +104,7 @@ def test_fast_path_sets_are_written_as_their_clients_sent_them(node: Written) ->
     assert node.text.split("\n") == ["", "*3 set a 1 ", "*3 set b 1 "]
 
 
-def test_command_in_another_database_leaves_the_replica_in_the_first(node: Written) -> None:
+def test_replication_stream_selects_database_0_again_after_a_write_elsewhere(node: Written) -> None:
     """A replica that starts there after a full sync has selected no database."""
     node.apply((IN_DATABASE[3], [b"INCR", b"n"]))
 
@@ -116,14 +116,14 @@ def test_command_in_another_database_leaves_the_replica_in_the_first(node: Writt
     ]
 
 
-def test_transaction_is_written_between_multi_and_exec(node: Written) -> None:
+def test_transaction_is_replicated_between_multi_and_exec(node: Written) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"INCR", b"a"]), (NO_ENVELOPE, [b"INCR", b"b"])])
     node.apply((NO_ENVELOPE, args))
 
     assert node.text.split("\n")[1:] == ["*1 MULTI ", "*2 INCR a ", "*2 INCR b ", "*1 EXEC "]
 
 
-def test_transaction_that_changes_one_thing_or_nothing_needs_no_multi(node: Written) -> None:
+def test_transaction_with_at_most_one_write_is_replicated_without_multi(node: Written) -> None:
     node.apply((NO_ENVELOPE, encode_exec([(NO_ENVELOPE, [b"GET", b"a"])])))
     node.apply(
         (NO_ENVELOPE, encode_exec([(NO_ENVELOPE, [b"GET", b"a"]), (NO_ENVELOPE, [b"INCR", b"a"])]))
@@ -132,7 +132,7 @@ def test_transaction_that_changes_one_thing_or_nothing_needs_no_multi(node: Writ
     assert node.text.split("\n")[1:] == ["*2 INCR a "]
 
 
-def test_libraries_of_functions_come_whole_when_one_has_changed(node: Written) -> None:
+def test_function_library_change_is_replicated_as_function_restore_or_flush(node: Written) -> None:
     code = b"#!lua name=a\nredis.register_function('f', function() return 1 end)"
     store = node.machine.store
 
@@ -150,7 +150,7 @@ def test_libraries_of_functions_come_whole_when_one_has_changed(node: Written) -
     assert flush == [b"FUNCTION", b"FLUSH"]
 
 
-def test_restarted_node_writes_the_same_stream_when_its_log_goes_on(
+def test_restarted_node_continues_the_same_replication_stream(
     node: Written, tmp_path: Path
 ) -> None:
     node.say("SET a 1", "RPUSH l x y")
@@ -168,7 +168,7 @@ def test_restarted_node_writes_the_same_stream_when_its_log_goes_on(
     assert node.text.endswith(PING.decode().replace("\r\n$4", "").replace("\r\n", " "))
 
 
-def test_node_that_gets_the_state_of_another_goes_on_with_its_stream(
+def test_node_that_installs_a_snapshot_continues_the_senders_replication_stream(
     node: Written, tmp_path: Path
 ) -> None:
     (directory := tmp_path / "behind").mkdir()
@@ -187,7 +187,7 @@ def test_node_that_gets_the_state_of_another_goes_on_with_its_stream(
     assert node.text.endswith("*2 INCR a ")
 
 
-def test_stream_ends_and_the_node_serves_on_when_a_command_can_not_be_written(
+def test_failed_command_rewrite_ends_the_replication_stream_but_not_the_write(
     node: Written, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def commands(*args: object) -> list[Argv]:
@@ -205,7 +205,7 @@ def test_stream_ends_and_the_node_serves_on_when_a_command_can_not_be_written(
     assert again.machine.store.stream is None, "a restarted node must not go on with it"
 
 
-def test_node_that_lacks_the_offset_does_not_guess_it(node: Written) -> None:
+def test_node_without_the_replication_offset_starts_no_stream_on_a_heartbeat(node: Written) -> None:
     """A heartbeat begins no stream: only another id does."""
     store = node.machine.store
     store.stream = None
@@ -219,7 +219,7 @@ def test_node_that_lacks_the_offset_does_not_guess_it(node: Written) -> None:
     assert store.stream is not None
 
 
-def test_new_life_of_the_data_has_no_stream(node: Written) -> None:
+def test_renew_log_entry_discards_the_replication_stream(node: Written) -> None:
     """The old cluster may go on with the same id, and with other data."""
     node.say("RENEW 100000")
 
@@ -227,7 +227,7 @@ def test_new_life_of_the_data_has_no_stream(node: Written) -> None:
     assert not node.machine.store.system_value(REPLICA_STREAM)
 
 
-def test_restored_backup_has_no_stream(node: Written, tmp_path: Path) -> None:
+def test_restored_backup_has_no_replication_stream(node: Written, tmp_path: Path) -> None:
     node.say("SET a 1")
     node.save()
     backup = tmp_path / "backup"

@@ -99,7 +99,7 @@ def wire() -> Wire:
     return wire
 
 
-def test_first_redirection_wakes_the_cron_and_the_time_before_it_is_no_silence() -> None:
+def test_idle_time_before_the_first_tracking_redirect_causes_no_timeout() -> None:
     wire = Wire()
     wire.pass_time(100)
 
@@ -110,7 +110,7 @@ def test_first_redirection_wakes_the_cron_and_the_time_before_it_is_no_silence()
     wire.two._node.internal.note_activity.assert_called()
 
 
-def test_change_then_the_target_gets_it_in_its_own_protocol(wire: Wire) -> None:
+def test_remote_redirect_target_gets_invalidations_in_its_own_resp_version(wire: Wire) -> None:
     wire.one.send_invalidations(TARGET, [[b"a"], [b"b", b"c"]])
     wire.one.send_invalidations(TARGET, [None])
     wire.deliver()
@@ -131,14 +131,14 @@ def test_change_then_the_target_gets_it_in_its_own_protocol(wire: Wire) -> None:
     assert wire.listener.heard == [encode_push([b"message", CHANNEL, [b"a"]], 2)]
 
 
-def test_more_keys_than_an_app_message_may_hold_then_everything_is_dropped(wire: Wire) -> None:
+def test_oversized_redirected_invalidation_becomes_a_full_cache_flush(wire: Wire) -> None:
     wire.one.send_invalidations(TARGET, [[b"x" * APPEND_BYTES_MAX]])
     wire.deliver()
 
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 
 
-def test_target_that_can_not_receive_yet_then_it_drops_everything_later(wire: Wire) -> None:
+def test_busy_redirect_target_gets_one_cache_flush_for_missed_invalidations(wire: Wire) -> None:
     """It may be in the middle of a request."""
     wire.listener.receives_pushes = False
     wire.one.send_invalidations(TARGET, [[b"a"]])
@@ -152,7 +152,7 @@ def test_target_that_can_not_receive_yet_then_it_drops_everything_later(wire: Wi
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 
 
-def test_quiet_time_then_nobody_is_cut_off(wire: Wire) -> None:
+def test_idle_tracking_redirect_between_nodes_stays_alive(wire: Wire) -> None:
     assert wire.begin(), "a second client names the same target"
     wire.pass_time(10 * TIMEOUT_S)
     wire.one.send_invalidations(TARGET, [[b"a"]])
@@ -163,7 +163,7 @@ def test_quiet_time_then_nobody_is_cut_off(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_message_that_is_lost_then_the_target_is_cut_off(wire: Wire, more: int) -> None:
+def test_lost_invalidation_disconnects_the_redirect_target(wire: Wire, more: int) -> None:
     """With the next message, or when the other node says how many there were."""
     wire.one.send_invalidations(TARGET, [[b"a"]])
     wire.sent.clear()
@@ -178,7 +178,7 @@ def test_message_that_is_lost_then_the_target_is_cut_off(wire: Wire, more: int) 
     assert wire.lost == [TARGET]
 
 
-def test_link_that_breaks_then_both_sides_end_it(wire: Wire) -> None:
+def test_broken_peer_link_ends_a_tracking_redirect_on_both_nodes(wire: Wire) -> None:
     wire.is_up = False
     wire.pass_time(0.5)
 
@@ -186,7 +186,7 @@ def test_link_that_breaks_then_both_sides_end_it(wire: Wire) -> None:
     assert wire.lost == [TARGET]
 
 
-def test_other_node_that_is_silent_then_it_is_waited_for_no_longer_than_for_a_primary(
+def test_redirect_target_is_disconnected_when_the_tracking_node_stays_silent(
     wire: Wire,
 ) -> None:
     """It may hang, or be cut off by a network that says nothing. The connection still looks well."""
@@ -196,14 +196,14 @@ def test_other_node_that_is_silent_then_it_is_waited_for_no_longer_than_for_a_pr
     assert wire.listener.is_cut_off
 
 
-def test_node_that_slept_then_it_blames_nobody(wire: Wire) -> None:
+def test_tracking_redirect_survives_a_suspension_of_both_nodes(wire: Wire) -> None:
     wire.now_s += 100 * TIMEOUT_S
     wire.pass_time(1)
 
     assert not (wire.listener.is_cut_off or wire.lost)
 
 
-def test_readers_node_that_restarts_then_the_target_is_disconnected(wire: Wire) -> None:
+def test_redirect_target_is_disconnected_when_the_tracking_node_restarts(wire: Wire) -> None:
     """The tracking clients are gone, and the new process tracks no keys for them."""
     wire.one = wire._make("node1", {})
     wire.pass_time(1)
@@ -211,7 +211,7 @@ def test_readers_node_that_restarts_then_the_target_is_disconnected(wire: Wire) 
     assert wire.listener.is_cut_off
 
 
-def test_target_that_leaves_then_the_readers_node_knows_it_soon(wire: Wire) -> None:
+def test_tracking_node_soon_learns_that_a_remote_redirect_target_has_closed(wire: Wire) -> None:
     del wire.clients[TARGET]
     wire.two.on_target_closed(TARGET)
     wire.deliver()

@@ -120,7 +120,7 @@ SCENES = {
 
 @pytest.mark.parametrize("scene", SCENES)
 @pytest.mark.slow
-def test_reader_when_others_write_then_gets_the_same_invalidations_as_from_redis(
+def test_tracking_client_gets_the_same_invalidations_as_from_redis(
     server: TCPServer, scene: str
 ) -> None:
     reader, writer = RawClient(server, 3), RawClient(server)
@@ -138,7 +138,7 @@ def test_reader_when_others_write_then_gets_the_same_invalidations_as_from_redis
     reader.expect("+PONG")
 
 
-def test_transaction_when_it_switches_tracking_on_then_its_reads_are_not_kept(
+def test_transaction_that_turns_tracking_on_and_reads_gets_a_full_invalidation(
     server: TCPServer,
 ) -> None:
     """They are done before that."""
@@ -147,7 +147,7 @@ def test_transaction_when_it_switches_tracking_on_then_its_reads_are_not_kept(
     reader.expect("+OK +QUEUED +QUEUED *2 +OK _ >2 $10 invalidate _")
 
 
-def test_pipeline_when_its_keys_change_meanwhile_then_each_value_precedes_its_invalidation(
+def test_pipelined_values_arrive_before_their_invalidations(
     server: TCPServer,
 ) -> None:
     """Even a value so long that another thread sends it in chunks."""
@@ -162,7 +162,7 @@ def test_pipeline_when_its_keys_change_meanwhile_then_each_value_precedes_its_in
     reader.expect(f"_ +OK :1 {invalidation('b', 'a')}")
 
 
-def test_client_when_blocked_then_still_gets_invalidations(
+def test_blocked_client_still_gets_invalidations(
     server: TCPServer,
 ) -> None:
     reader, writer = RawClient(server, 3), RawClient(server)
@@ -177,7 +177,7 @@ def test_client_when_blocked_then_still_gets_invalidations(
     reader.expect("*2 $4 list $1 x")
 
 
-def test_noloop_when_several_are_unblocked_then_each_is_notified_only_of_the_others(
+def test_noloop_clients_unblocked_together_get_only_each_others_invalidations(
     server: TCPServer,
 ) -> None:
     """What they ask for is proposed at the same time."""
@@ -197,7 +197,7 @@ def test_noloop_when_several_are_unblocked_then_each_is_notified_only_of_the_oth
     two.expect(invalidation("b") + " $1 y +PONG")
 
 
-def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_invalidations(
+def test_noloop_client_still_gets_invalidations_after_losing_a_blocked_pop_race(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invalidations are held while it is about to get an element. But now it may wait for hours."""
@@ -231,7 +231,7 @@ def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_i
         (3, "PING", invalidation("a")),
     ],
 )
-def test_redirection_when_a_key_changes_then_the_other_connection_is_notified(
+def test_tracking_redirect_sends_invalidations_to_the_target_connection(
     server: TCPServer, protocol: int, first: str, message: str
 ) -> None:
     """That is how clients in RESP2 keep what they read. If the other one leaves, RESP3 can say so.
@@ -260,7 +260,7 @@ def test_redirection_when_a_key_changes_then_the_other_connection_is_notified(
         assert flags == {"tR": str(number), "N": "-1"}
 
 
-def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) -> None:
+def test_info_counts_tracking_clients_keys_and_prefixes(server: TCPServer) -> None:
     """And nothing follows the state when the last one has left."""
     one, two, all_keys = (RawClient(server, 3) for _ in range(3))
     for raw in (one, two):
@@ -288,7 +288,7 @@ def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) 
         )
 
 
-def test_limit_when_very_many_keys_have_to_go_then_clients_drop_everything(
+def test_sharply_lowered_tracking_limit_sends_one_full_invalidation(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log waits for that: key by key it would take seconds for a million."""
@@ -329,7 +329,7 @@ ON = "CLIENT TRACKING ON"
     ],
 )
 @pytest.mark.slow
-def test_options_when_they_make_no_sense_then_refused_with_redis_errors(
+def test_invalid_client_tracking_options_get_the_same_errors_as_in_redis(
     server: TCPServer, before: str, line: str, error: str
 ) -> None:
     client = RawClient(server, 3)
@@ -340,7 +340,7 @@ def test_options_when_they_make_no_sense_then_refused_with_redis_errors(
     assert client.file.readline().startswith(f"-ERR {error}".encode())
 
 
-def test_node_when_it_loses_contact_to_the_primary_then_its_clients_drop_everything_once(
+def test_losing_the_primary_sends_tracking_clients_one_full_invalidation(
     server: TCPServer,
 ) -> None:
     """Others may write without this node knowing. The connections stay open."""
@@ -383,7 +383,7 @@ class Reader:
         self.heard.append(message)
 
 
-def test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it() -> None:
+def test_invalidation_waits_for_the_in_flight_reply_with_the_old_value() -> None:
     """In the other order, the client would keep the old value permanently."""
     tracking, reader = Tracker(State(), PromptNode(), lambda _: None), Reader()
     tracking.start(reader, TrackingMode())
@@ -402,7 +402,7 @@ def test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it() -> 
     assert reader.heard == [b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n"]
 
 
-def test_state_of_another_node_when_it_is_installed_then_everything_is_dropped() -> None:
+def test_snapshot_install_sends_tracking_clients_a_full_invalidation() -> None:
     """Nobody knows what has changed."""
     tracking, reader = Tracker(State(), PromptNode(), lambda _: None), Reader()
     tracking.start(reader, TrackingMode())

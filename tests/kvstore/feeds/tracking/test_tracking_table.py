@@ -33,7 +33,7 @@ def cache_in(table: TrackingTable, *keys: bytes, **options: object) -> ClientCac
     return cache
 
 
-def test_key_when_it_changes_then_all_who_have_it_drop_it_once(table: TrackingTable) -> None:
+def test_changed_key_is_invalidated_once_for_each_tracking_client(table: TrackingTable) -> None:
     one, two = cache_in(table, b"a", b"b"), cache_in(table, b"a")
 
     assert set(table.invalidate_keys([b"a", b"c"], 1)) == {one, two}
@@ -43,7 +43,7 @@ def test_key_when_it_changes_then_all_who_have_it_drop_it_once(table: TrackingTa
     assert (one.keys, two.keys, table.items_count) == ({b"b"}, set(), 1)
 
 
-def test_prefix_when_a_key_begins_with_it_then_each_change_is_reported(
+def test_bcast_tracking_reports_every_change_under_its_prefix(
     table: TrackingTable,
 ) -> None:
     cache = cache_in(table, broadcasts=True, prefixes=(b"user:", b"x"))
@@ -57,7 +57,7 @@ def test_prefix_when_a_key_begins_with_it_then_each_change_is_reported(
     assert not table.prefixes
 
 
-def test_key_when_there_are_many_prefixes_then_it_takes_one_lookup_for_each_length(
+def test_bcast_tracking_takes_one_lookup_per_prefix_length(
     table: TrackingTable,
 ) -> None:
     prefixes = [b"", b"user:7:", b"user:7:long", *(b"user:%d:" % n for n in range(100, 300))]
@@ -68,7 +68,7 @@ def test_key_when_there_are_many_prefixes_then_it_takes_one_lookup_for_each_leng
     assert len(spy.mock_calls) == len({*map(len, prefixes)})
 
 
-def test_many_keys_when_they_change_then_each_client_is_reported_once_and_keeps_their_order(
+def test_invalidation_of_many_keys_lists_each_client_once_and_keeps_key_order(
     table: TrackingTable,
 ) -> None:
     keys = [b"%d" % number for number in range(100)]
@@ -78,7 +78,7 @@ def test_many_keys_when_they_change_then_each_client_is_reported_once_and_keeps_
     assert ([*every.invalidated], [*some.invalidated]) == (keys, keys[::3])
 
 
-def test_own_writes_when_they_are_spared_then_the_next_change_by_others_is_reported(
+def test_noloop_skips_own_writes_but_reports_the_next_write_by_others(
     table: TrackingTable,
 ) -> None:
     """The client may keep what it has written, and must be notified when that is replaced."""
@@ -95,7 +95,7 @@ def test_own_writes_when_they_are_spared_then_the_next_change_by_others_is_repor
     assert {*(table.take_invalidations(cache) or ())} == {b"a"}
 
 
-def test_table_when_it_is_full_then_the_oldest_key_is_evicted(
+def test_full_tracking_table_evicts_its_oldest_key(
     table: TrackingTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever has that key drops it. The length of the names counts too."""
@@ -110,7 +110,7 @@ def test_table_when_it_is_full_then_the_oldest_key_is_evicted(
     assert {*table.tracked} == {b"c", b"d" * 99}
 
 
-def test_client_when_it_has_to_drop_very_much_then_it_drops_everything(
+def test_too_many_pending_invalidations_become_one_full_invalidation(
     table: TrackingTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client may stay long without a reply while others write."""

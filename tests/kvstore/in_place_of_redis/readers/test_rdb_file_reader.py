@@ -49,7 +49,7 @@ def data(tmp_path: Path) -> Iterator[mmap]:
         yield mapped
 
 
-def test_all_keys_of_a_dump_are_read(data: mmap) -> None:
+def test_rdb_reader_returns_every_key_or_says_why_it_cannot_be_stored(data: mmap) -> None:
     """What can't be stored says why."""
     verify_checksum(data)
     found = [*read_records(data, 0, 0)]
@@ -79,7 +79,7 @@ _WITH_SLOTS_COMING = (
 )
 
 
-def test_dump_when_hashes_share_names_then_each_gets_them(tmp_path: Path) -> None:
+def test_rdb_reader_expands_hashes_that_share_a_field_name_template(tmp_path: Path) -> None:
     with written(tmp_path / "dump.rdb", _WITH_TEMPLATE) as data:
         _, *found = read_records(data, 0, 0)
 
@@ -89,7 +89,7 @@ def test_dump_when_hashes_share_names_then_each_gets_them(tmp_path: Path) -> Non
     ]
 
 
-def test_dump_when_slots_were_being_imported_then_their_keys_are_skipped(tmp_path: Path) -> None:
+def test_rdb_reader_skips_keys_of_slots_that_were_being_imported(tmp_path: Path) -> None:
     """They may be incomplete, and the file of the other shard has them."""
     with written(tmp_path / "dump.rdb", _WITH_SLOTS_COMING) as data:
         found = {record.key: record.content for record in read_records(data, 0, 0)}
@@ -99,7 +99,7 @@ def test_dump_when_slots_were_being_imported_then_their_keys_are_skipped(tmp_pat
 
 
 @pytest.mark.parametrize("content", [b"".join(_PARTS), _WITH_TEMPLATE, _WITH_SLOTS_COMING])
-def test_reading_can_resume_after_any_key(tmp_path: Path, content: bytes) -> None:
+def test_rdb_reader_can_resume_after_any_key(tmp_path: Path, content: bytes) -> None:
     with written(tmp_path / "dump.rdb", content) as data:
         found = [*read_records(data, 0, 0)]
 
@@ -111,7 +111,7 @@ def test_reading_can_resume_after_any_key(tmp_path: Path, content: bytes) -> Non
     ("beginning", "kind"),
     [(b"REDIS0099", 99), (b"REDIS0099", 241), (b"VALKEY080", 26), (b"REDIS0009", 31)],
 )
-def test_dump_when_a_type_is_unknown_then_the_key_is_named_behind_all_others(
+def test_rdb_reader_reports_an_unknown_type_after_returning_the_earlier_keys(
     tmp_path: Path, beginning: bytes, kind: int
 ) -> None:
     """Valkey gives numbers of its own, and so does Dragonfly, whose files look like those of an old Redis."""
@@ -124,7 +124,7 @@ def test_dump_when_a_type_is_unknown_then_the_key_is_named_behind_all_others(
             next(found)
 
 
-def test_dump_that_is_damaged_or_cut_off_is_refused(tmp_path: Path, data: mmap) -> None:
+def test_damaged_or_truncated_rdb_file_is_refused(tmp_path: Path, data: mmap) -> None:
     path = tmp_path / "damaged.rdb"
     for damaged in (data[:-9], data[:50] + b"x" + data[51:], data[:12]):
         path.write_bytes(damaged)
@@ -136,7 +136,7 @@ def test_dump_that_is_damaged_or_cut_off_is_refused(tmp_path: Path, data: mmap) 
             verify_checksum(mapped)
 
 
-def test_dump_may_end_with_the_mark_that_redis_cli_leaves_on_stdout(data: mmap) -> None:
+def test_rdb_file_may_end_with_the_eof_marker_that_redis_cli_leaves(data: mmap) -> None:
     marked = data[:] + b"0123456789abcdef0123" * 2
     verify_checksum(cast(mmap, marked))
 
@@ -144,7 +144,7 @@ def test_dump_may_end_with_the_mark_that_redis_cli_leaves_on_stdout(data: mmap) 
         verify_checksum(cast(mmap, marked[:-1]))
 
 
-def test_dump_that_ends_within_a_key_is_refused(data: mmap) -> None:
+def test_rdb_file_truncated_within_a_key_is_refused(data: mmap) -> None:
     """Also without a checksum, as Redis may write it."""
     with pytest.raises(RdbError):
         [*read_records(cast(mmap, data[:100]), 0, 0)]
@@ -154,7 +154,7 @@ _DUMP = b"REDIS0010\xfa\x05ctime\x04" + b"1000" + b"\xff" + bytes(8)
 
 
 @pytest.mark.parametrize("name", ["appendonly.aof", "appendonlydir/appendonly.aof.1.incr.aof"])
-def test_dump_when_a_log_is_beside_it_then_that_is_found_whatever_its_time(
+def test_aof_beside_an_rdb_file_is_found_whatever_its_modification_time(
     tmp_path: Path, name: str
 ) -> None:
     """Times only tell whether it seems newer. A copy may be newer than what it is of."""
@@ -172,7 +172,7 @@ def test_dump_when_a_log_is_beside_it_then_that_is_found_whatever_its_time(
     assert find_aof(path) is None
 
 
-def test_dump_when_the_log_was_rewritten_then_its_base_is_found(tmp_path: Path) -> None:
+def test_base_file_of_a_rewritten_aof_is_found_beside_an_rdb_file(tmp_path: Path) -> None:
     """The base itself has all data, as long as its increment is empty."""
     path, base = tmp_path / "dump.rdb", tmp_path / "appendonlydir/appendonly.aof.2.base.rdb"
     increment = base.with_name("appendonly.aof.2.incr.aof")

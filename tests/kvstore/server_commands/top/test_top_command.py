@@ -37,7 +37,7 @@ def send(client, commands):
         pipeline.execute()
 
 
-def test_top_when_the_node_is_healthy_then_it_names_no_cause(client, clock):
+def test_top_command_reports_no_cause_of_slowness_on_a_healthy_node(client, clock):
     send(client, [("SET", f"k{n}", "v") for n in range(100)])
     clock.advance(3)
 
@@ -47,7 +47,7 @@ def test_top_when_the_node_is_healthy_then_it_names_no_cause(client, clock):
     assert (report["window_s"], calls(report)["SET"]) == (3, 100)
 
 
-def test_top_forgets_what_is_older_than_a_minute(client, clock):
+def test_top_command_drops_statistics_older_than_a_minute(client, clock):
     send(client, [("INCR", "old")] * 50)
     for _ in range(recent.INTERVALS):
         clock.advance(recent.INTERVAL_S)
@@ -60,7 +60,7 @@ def test_top_forgets_what_is_older_than_a_minute(client, clock):
     assert ("INCR" in calls(report), report["hot_keys"], report["window_s"]) == (False, [], 60)
 
 
-def test_top_after_resetstat_then_it_begins_anew(client, clock):
+def test_config_resetstat_clears_the_statistics_of_the_top_command(client, clock):
     send(client, [("INCR", "old")] * 50)
     clock.advance(recent.INTERVAL_S)
     client.config_resetstat()
@@ -73,7 +73,7 @@ def test_top_after_resetstat_then_it_begins_anew(client, clock):
 
 
 @pytest.mark.slow
-def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(client):
+def test_top_command_reports_a_key_with_a_third_of_all_requests_as_the_only_hot_key(client):
     """It is every third request, so a fixed gap between samples could miss it altogether."""
     send(client, [("GET", "hot" if n % 3 == 0 else f"cold:{n}") for n in range(15_000)])
     client.ping()  # reads are recorded after their reply
@@ -85,7 +85,7 @@ def test_hot_keys_when_one_has_a_third_of_the_requests_then_only_it_stands_out(c
 
 
 @pytest.mark.slow
-def test_hot_keys_when_a_command_names_many_then_its_first_ones_count_in_full(client):
+def test_hot_key_sampling_gives_full_weight_to_the_first_key_of_a_long_mget(client):
     send(client, [("MGET", "hot", *(f"cold:{n}:{m}" for m in range(50))) for n in range(500)])
     client.ping()
 
@@ -94,14 +94,14 @@ def test_hot_keys_when_a_command_names_many_then_its_first_ones_count_in_full(cl
     assert (row["key"], row["percent"] > 90) == ("hot", True)
 
 
-def test_commands_when_they_run_in_a_transaction_then_its_time_is_not_counted_again(server):
+def test_command_time_totals_do_not_count_exec_on_top_of_its_queued_commands(server):
     times = server.service.machine.slow_log.command_times
     times.totals_s.update({b"EXEC": 3.0, b"incr": 2.0, b"GET": 1.0})
 
     assert dict(times.take()) == {"GET": 1.0, "INCR": 2.0}
 
 
-def test_clients_when_each_request_has_a_new_connection_then_they_add_up(server, client):
+def test_top_command_adds_up_the_short_lived_connections_of_one_client(server, client):
     for _ in range(30):
         with client_of(server) as brief:
             brief.client_setname("php")
@@ -113,7 +113,7 @@ def test_clients_when_each_request_has_a_new_connection_then_they_add_up(server,
     assert first["percent"] > 60
 
 
-def test_blocked_clients_are_grouped_by_command_and_key(server, client, clock):
+def test_top_command_groups_blocked_clients_by_command_and_key(server, client, clock):
     workers = [RawClient(server) for _ in range(3)]
     for worker, key in zip(workers, ("jobs", "jobs", "mail"), strict=True):
         worker.send_lines(f"BLPOP {key} other 0")
@@ -127,7 +127,7 @@ def test_blocked_clients_are_grouped_by_command_and_key(server, client, clock):
     client.rpush("other", 1, 2, 3)
 
 
-def test_top_during_client_pause_then_it_answers_and_names_the_pause(server, client):
+def test_top_command_answers_during_client_pause_and_reports_the_pause(server, client):
     writer = RawClient(server)
     client.execute_command("CLIENT PAUSE", 60_000, "ALL")
     writer.send_lines("SET k v")
@@ -138,7 +138,7 @@ def test_top_during_client_pause_then_it_answers_and_names_the_pause(server, cli
     client.client_unpause()
 
 
-def test_top_in_a_transaction_or_in_plain_text_then_it_is_the_same_document(server, client):
+def test_top_command_returns_the_same_fields_inside_multi_and_in_plain_text(server, client):
     client.set(b"\xff\x1b", "v")
     (queued,) = client.pipeline().execute_command("TOP").execute()
     line = ask(server.socket.getsockname(), "TOP")
@@ -147,7 +147,7 @@ def test_top_in_a_transaction_or_in_plain_text_then_it_is_the_same_document(serv
     assert line.keys() == json.loads(queued).keys() == top(client).keys()
 
 
-def test_reports_when_they_are_repeated_then_they_push_nothing_out_of_the_slow_log(client):
+def test_top_and_memory_scan_stay_out_of_the_slow_log(client):
     client.config_set("slowlog-log-slower-than", 0)
     top(client)
     client.execute_command("memory", "scan", 0, 0)
@@ -186,7 +186,7 @@ def top_of(server, client, *rules):
         return top(app)
 
 
-def test_top_when_the_user_may_do_everything_then_nothing_is_hidden(client, secrets):
+def test_top_command_hides_nothing_from_an_unrestricted_user(client, secrets):
     report = top(client)
 
     assert report["cause"]["text"].startswith("SORT secret:list ran for 2 s, ")
@@ -198,7 +198,7 @@ def test_top_when_the_user_may_do_everything_then_nothing_is_hidden(client, secr
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", ["~app:*", "%R~app:*", "(+get ~app:*)"])
-def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, client, secrets, keys):
+def test_top_command_hides_keys_that_the_acl_user_may_not_read(server, client, secrets, keys):
     report = top_of(server, client, "+@all", "%W~secret:*", keys)
 
     assert "secret:" not in str(report)
@@ -219,7 +219,7 @@ def test_top_when_the_user_may_read_some_keys_then_no_other_is_named(server, cli
         ("client|list", {"clients", "blocked", "connections"}),
     ],
 )
-def test_top_when_the_user_may_not_run_a_command_then_its_list_is_hidden(
+def test_top_command_hides_sections_whose_source_command_the_acl_denies(
     server, client, secrets, denied, hidden
 ):
     report = top_of(server, client, "+@all", "~*", f"-{denied}")
@@ -230,7 +230,9 @@ def test_top_when_the_user_may_not_run_a_command_then_its_list_is_hidden(
 
 
 @pytest.mark.parametrize(("rule", "shown"), [("-select", 0), ("+select|3", 1), ("+select", 1)])
-def test_top_names_no_key_of_a_database_that_the_user_may_not_select(server, client, rule, shown):
+def test_top_command_hides_keys_of_databases_that_the_user_may_not_select(
+    server, client, rule, shown
+):
     send(client, [("SELECT", 3), *[("GET", "secret")] * 100, ("SELECT", 0)])
 
     report = top_of(server, client, "+@all", "~*", "-select", rule)
@@ -238,7 +240,7 @@ def test_top_names_no_key_of_a_database_that_the_user_may_not_select(server, cli
     assert str(report).count("secret") == shown
 
 
-def test_top_is_a_dangerous_command_like_info(server, client):
+def test_top_command_is_in_the_dangerous_acl_category(server, client):
     with pytest.raises(redis.exceptions.NoPermissionError):
         top_of(server, client, "+@all", "-@dangerous", "~*")
 
@@ -247,7 +249,7 @@ def test_top_is_a_dangerous_command_like_info(server, client):
 
 
 @pytest.mark.parametrize("batch", [1, 7, 1000])
-def test_sampler_takes_few_samples_whose_weights_add_up(batch):
+def test_request_sampler_takes_few_samples_whose_weights_sum_to_the_request_count(batch):
     sampler, weights, events = Sampler(random.Random(batch), recent.REQUEST_DENSITY), [], 280_000
     for _ in range(events // batch):
         sampler.left -= batch
