@@ -29,15 +29,17 @@ from raft.core.errors import AskAgainError
 from raft.core.limits import STEP_ITEM_BYTES_MAX
 from raft.transport.event_loop import Step
 
-# A whole batch must fit into one message to the primary, and this many requests always do. A
-# request whose ``size_bytes`` is 0 came from a single recv, so it has at most RECEIVE_BYTES.
+# The writes that are proposed together must fit into one message to the primary. Up to this many
+# requests always fit, so their sizes need not be added up.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
-# New requests wait at most LATE_S for the batch in flight, so that their timeout starts soon after
-# they arrive. If the network delay is DISTANT_LATE_S or more, writes wait only DISTANT_LATE_S.
+# New requests normally wait until the previous batch is done, but for at most LATE_S, because their
+# own timeout starts only when they are submitted. If the network delay between nodes is
+# DISTANT_LATE_S or more, writes wait for at most DISTANT_LATE_S.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
-# If a write pushes an element that a blocked client waits for, the pop can share its commit. Only
-# requests of up to this many commands are searched for such pushes.
+# If a write pushes an element that a blocked client waits for, that client's pop is proposed right
+# behind the write, so both are committed in one round. Only requests of up to this many commands
+# are searched for such pushes.
 EARLY_POP_COMMANDS_MAX: Final = 16
 
 
@@ -72,27 +74,33 @@ class Batch:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._is_async = service.settings.replication == "async"
-        # A secondary refuses the first kind of read, and answers the second.
+        # The reads of clients that only the primary may serve, and of clients that any node may
+        # serve.
         self._primary_only_reads, self._any_node_reads = _Queue(), _Queue()
-        # With asynchronous replication, the second kind of write is answered before it is applied.
+        # The writes that are answered after they are applied, and those that are answered earlier,
+        # which happens only with asynchronous replication.
         self._writes, self._early_ack_writes = _Queue(), _Queue()
         self._read_queues = self._primary_only_reads, self._any_node_reads
         self._write_queues = self._writes, self._early_ack_writes
         self._scripts: list[Request] = []
         self._fair_queue = service.fair_queue
-        # The requests that have waited in the fair queue, and may run now. Any thread may append.
+        # The requests that were held back so that other clients get their share of the processor
+        # (``FairQueue``), and may run now. Any thread may append.
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
         self._leader_changes = 0  # The node's count of leader changes at the last ``start``.
-        self.shortcut = Shortcut(service)  # Its cached answers last until the batch starts.
+        # Says whether simple commands may skip the admission checks. It caches its answers until
+        # the next ``start``.
+        self.shortcut = Shortcut(service)
 
     # ---- Collecting requests ----
 
     def add_in_turn(self, request: Request) -> None:
-        """Add a request now if it is short, and otherwise when the fair queue gives it a turn.
+        """Add a request to the batch: at once if it is cheap, and otherwise when its client is
+        next.
 
-        The turn ends just before the request is answered. A blocking command shares nothing with
-        other requests, so it starts at once.
+        ``FairQueue`` decides which client is next, so that all get a fair share of the processor. A
+        blocking command such as BLPOP is never batched, so it starts at once.
         """
         if request.kind == "wait":
             BatchAttempt([request], partial(_answer, self._service.clock.now_s())).start()
@@ -123,7 +131,9 @@ class Batch:
             track_reads(request)
             self._scripts.append(request)
         elif self._service.blocked_clients.has_pops_in_flight:
-            # Blocked clients that are being served from the read's keys go first.
+            # A pop has been proposed for a blocked client, but is not applied yet. If it affects
+            # this read's keys, the read must wait, or it would see an element that is already
+            # taken.
             read = partial(self._resume_read, request)
             self._service.blocked_clients.call_after_pops(request.commands_with_databases(), read)
         else:
@@ -181,7 +191,8 @@ class Batch:
             self.step.timer.reschedule(next_s)
 
     def _start_reads(self, queue: _Queue, now_s: float) -> float:
-        """Submit the queue's reads, unless they must wait for those in flight.
+        """Submit the queued reads, unless the previous reads are unfinished and less than LATE_S
+        old.
 
         Returns the time at which to try again, or infinity if the queue is now empty.
         """
@@ -267,6 +278,7 @@ def _fitting_count(requests: Sequence[Request]) -> int:
     """Return how many of the first requests fit in one message to the primary."""
     if len(requests) <= _ALWAYS_FITTING_COUNT:
         return len(requests)
+    # A request whose ``size_bytes`` is 0 came from a single recv, so it has at most RECEIVE_BYTES.
     sizes = itertools.accumulate([request.size_bytes or RECEIVE_BYTES for request in requests])
     return bisect_right([*sizes], DATA_BYTES_MAX)
 

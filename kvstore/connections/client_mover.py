@@ -35,12 +35,14 @@ log = logging.getLogger(__name__)
 # Docker and kv-cluster give a node 10 s to stop. This leaves time for the last replies and the last
 # save.
 MOVE_S_MAX: Final = 4.0
-# The time between two steps. Each step moves one connection, or more if that is needed to finish
-# within MOVE_S_MAX. At a faster pace, the TLS handshakes would queue up at the next node.
+# A stopping node sends its clients to other nodes in steps that are this far apart. Each step moves
+# one connection, or more if that is needed to finish within MOVE_S_MAX. At a faster pace, the
+# clients' TLS handshakes would queue up at their new node.
 STEP_S: Final = 0.02
 # A client counts as active if it has sent a request within this time.
 ACTIVE_S: Final = 10.0
-# How long to wait for the other nodes to form a majority, if there are subscribers to move.
+# A stopping node can hand its subscribers over only if the other nodes form a majority without it.
+# It waits at most this long for such a majority.
 GRACE_S: Final = 1.0
 SCAN_INTERVAL_S: Final = 0.5  # How often to search for connections that have become active.
 
@@ -96,10 +98,11 @@ class ClientMover:
         return "the time is up" if now_s >= self._deadline_s else ""
 
     def _may_outwait_obstacle(self, now_s: float) -> bool:
-        """Whether to wait a little longer before giving up on moving the subscribers.
+        """Whether to keep waiting although the subscribers can't be moved to another node right
+        now.
 
-        In a rolling restart, the link to the node that was restarted last may be just about to come
-        up.
+        A short wait often helps in a rolling restart, where the node that was restarted last may be
+        just about to reconnect to this one.
         """
         is_early = now_s < self._deadline_s - MOVE_S_MAX + GRACE_S
         has_subscribers = any(each.client.is_subscribed for each in self._due)
@@ -140,9 +143,10 @@ class ClientMover:
         self._service.pause.wake()
 
     def _try_end(self, connection: ClientConnection) -> bool:
-        """Close a connection after its last replies. Returns False if it is about to subscribe.
+        """Close a connection once its pending replies are sent, and return True.
 
-        Once the client is draining, ``Executor._prepare_for_pushes`` refuses a new subscription.
+        Returns False, and leaves the connection open, if the client is just subscribing. A later
+        SUBSCRIBE on the closing connection is refused (``Executor._prepare_for_pushes``).
         """
         client, tracking = connection.client, self._service.feeds.tracking
         with tracking.lock:
@@ -154,13 +158,16 @@ class ClientMover:
         return True
 
     def _is_leaving(self, client: Client) -> bool:
-        """Whether a client that was told to move may still be waiting for its last replies or its
-        ticket.
+        """Whether a client that was told to move to another node still needs this node.
+
+        It may be waiting for its last replies. A subscriber may be waiting for its ticket, a token
+        with which it continues its subscriptions at another node.
         """
         if client.id not in self._service.clients:
             return False
-        # A proxy disconnects as soon as it has its ticket, so wait for that. A client library may
-        # not be reading just now, so only wait until its ticket has been sent.
+        # A proxy disconnects as soon as it has read the ticket, so wait until it is gone. A client
+        # library may not read its socket for a while, so for it, wait only until the ticket is
+        # sent.
         output = client.output_buffer
         return (
             client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)
@@ -168,7 +175,10 @@ class ClientMover:
 
 
 def _only_subscribes(client: Client) -> bool:
-    """Whether the client gets only pub/sub messages, which is all that another node can continue."""
+    """Whether pub/sub messages are the only push messages that the client gets.
+
+    Another node can take over subscriptions, but not CLIENT TRACKING, MONITOR or FOLLOW.
+    """
     feeds = client.service.feeds
     is_tracking = client.cache is not None or feeds.tracking.is_target(client)
     return not (is_tracking or client in feeds.monitors or client.watcher is not None)

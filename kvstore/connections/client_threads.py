@@ -45,8 +45,9 @@ class ClientThread:
             raise
 
     def cancel_start(self) -> bool:
-        """Cancel the start of a thread that is not running yet and has no task. Returns whether it
-        did.
+        """Cancel this thread if it is still queued to be started. Returns whether it was canceled.
+
+        The thread must not have been given a task.
         """
         return self.thread.ident is None and self._starter.cancel(self._start)
 
@@ -96,7 +97,7 @@ class ClientThreadPool:
         return idle
 
     def release(self, released: ClientThread) -> None:
-        """Take back the thread of a closed connection."""
+        """Return a closed connection's thread to the pool."""
         if released.cancel_start():
             return
         released.thread.name = "client-idle"

@@ -42,7 +42,9 @@ class IdleQueue:
             del self._entries[bisect_left(self._entries, (at_s, client_id))]
 
     def take_older_than(self, time_s: float) -> list[int]:
-        """Remove the clients whose time is before ``time_s``, and return their ids."""
+        """Remove the clients whose recorded last request is before ``time_s``, and return their
+        ids.
+        """
         count = bisect_left(self._entries, (time_s,))
         taken = [client_id for _, client_id in self._entries[:count]]
         del self._entries[:count]
@@ -52,7 +54,7 @@ class IdleQueue:
 
 
 class ClientTimeouts:
-    """Ends stalled and idle connections, and gives up on popped elements that do not arrive."""
+    """Closes stalled and idle connections, and puts back popped elements that never arrive."""
 
     def __init__(self, service: Service, connections: Mapping[int, ClientConnection]) -> None:
         """``connections`` has the open connections by client id, and is kept up to date by its owner."""
@@ -86,15 +88,16 @@ class ClientTimeouts:
         connection.disconnect_if_stalled(now_s)
         pops.requeue_if_overdue(now_s)
         self._close_if_idle(connection, now_s)
-        # Test in this order. A connection records its pop before it comes to rest, so no pop is
-        # missed.
+        # Keep the order of these two tests. A connection records an unconfirmed pop before
+        # ``is_at_rest`` becomes true. In the other order, a pop that finishes between the tests
+        # would be missed.
         return not connection.is_at_rest or pops.needs_check
 
     def _close_if_idle(self, connection: ClientConnection, now_s: float) -> None:
         """Close the connection if it has been idle for longer than the setting ``timeout``.
 
-        A connection that is not IDLE can be skipped. Becoming IDLE marks it as active, so it is
-        visited again.
+        A connection in any state other than IDLE is skipped. It is not forgotten: its return to
+        IDLE puts it on the list of clients for the next check.
         """
         client, limit_s = connection.client, self._service.settings.idle_s_max
         if connection.state is not IDLE:

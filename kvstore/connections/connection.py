@@ -158,8 +158,8 @@ class ClientConnection:
         self._watches_disconnect = False
         self._lock = threading.Lock()  # It guards ``state``.
         self.state = AWAKE
-        # The commands and the replies that a batch has handed to the client's thread, in state
-        # RETURNED.
+        # Work that the event loop has handed over to the client's thread (state RETURNED): commands
+        # that are still to execute, and replies that are still to send.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
         # An unexpected exception on the event loop. The client's thread raises it again, and
@@ -185,8 +185,9 @@ class ClientConnection:
 
     def disconnect_if_stalled(self, now_s: float) -> None:
         """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
-        # Test for a partial request first, and read its time afterwards. Every request is briefly
-        # partial while it is parsed, and ``read`` updates the time before that.
+        # Read ``has_partial`` before the time of the last input. Even a complete request looks
+        # partial while it is being parsed, but ``read`` has updated the time by then. In the other
+        # order, an old time could make a fresh request look stalled.
         is_partial = self.state is IDLE and self._parser.has_partial
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self.client.socket.disconnect(_STALLED, on_purpose=False)
@@ -195,8 +196,8 @@ class ClientConnection:
     def is_at_rest(self) -> bool:
         """Whether the connection has no request that could stall or use the processor. Any thread.
 
-        Any event that makes this False also marks the client as active, so ``ClientTimeouts`` need
-        not poll it.
+        ``ClientTimeouts`` stops checking such a connection. Any event that ends this state puts the
+        client back on the list of clients to check.
         """
         state = self.state
         if state is BATCHED:
@@ -224,8 +225,9 @@ class ClientConnection:
             self.client.socket.configure(service.settings.dead_peer_timeout_s)
             _set_receive_timeout(self._sock, STALL_S)
             if isinstance(self._sock, TlsSocket):
-                # The first request may have arrived with the end of the handshake, where poll can't
-                # see it.
+                # The first request may have arrived together with the end of the TLS handshake. It
+                # is then already buffered in the TLS layer, and the socket would not become
+                # readable for it.
                 with suppress(BlockingIOError):
                     self._feed_parser(self._sock.recv_all(may_wait=False))
             if self._parser.has_partial or self._should_close():
@@ -300,7 +302,8 @@ class ClientConnection:
         is_idle = not (client.receives_pushes or client.replies_to_skip)
         self.transition("sleep" if is_idle else "listen")
         self._reader.register(self)
-        # Another client may just have redirected its invalidation messages to this one.
+        # Another client may just have named this one in CLIENT TRACKING REDIRECT. This client's
+        # thread must then open an output buffer for the invalidation messages.
         if self._service.feeds.tracking.is_target(client):
             client.wake_for_pushes()
 
@@ -348,7 +351,8 @@ class ClientConnection:
                 self._send(group)
         except OSError as error:
             self._on_send_failure(error)
-            # The error may be a timeout, which leaves the socket open with a reply half sent.
+            # After a timeout the socket is still open, with half a reply sent. The client could not
+            # parse any further reply, so end the connection.
             shutdown_socket(self._sock)
         engine.finish(self.client)
 
@@ -379,8 +383,8 @@ class ClientConnection:
             elif self._reply_socket.has_received:
                 self._feed_parser(self._reply_socket.pop_received())
             elif self.items and not wait_readable(self._sock, TRANSACTION_HOLD_S):
-                # The rest of the transaction has not come. The client may be waiting for the reply
-                # to MULTI.
+                # Commands from MULTI on were held back until their EXEC arrives, but nothing more
+                # has come. The client may be waiting for the reply to MULTI, so execute them now.
                 self._execute_items(is_sending=False)
                 continue
             elif self._parser.has_partial:
@@ -432,7 +436,10 @@ class ClientConnection:
             self._awaits_client = False
 
     def _may_read_ahead(self) -> bool:
-        """Whether requests may be buffered while replies are sent."""
+        """Whether to keep receiving this client's requests while its replies are being sent.
+
+        That takes memory, so it is done only for a client that has logged in.
+        """
         return self.client.user is not None
 
     def _on_send_failure(self, error: OSError) -> None:
@@ -461,11 +468,11 @@ class ClientConnection:
         return data
 
     def _on_left_unanswered(self) -> None:
-        """Handle a client that has closed its side while its request is still in the event loop's
-        batch.
+        """Handle a client that has disconnected while the event loop was executing its request.
 
-        If it has waited in vain, it is counted as timed out, and any rest of its handshake is
-        dropped.
+        If the client waited before it left, it is counted as timed out, which helps to detect a
+        retry storm. If its remaining commands only set up the connection (HELLO, AUTH and the
+        like), they are dropped.
         """
         client, now_s = self.client, self._service.clock.now_s()
         if now_s >= client.last_request.at_s + PROMPT_S or has_timed_out(self._sock):
@@ -485,8 +492,8 @@ class ClientConnection:
         self.client.wire_protocol = self._parser.wire_protocol
         if (session := self.client.session_mode) is not None:
             items = session.take(self.client, items)
-            # The protocol error must be the last reply, so first release the commands that the
-            # session holds back.
+            # After a protocol error, the rest of the client's ONCE BATCH will never arrive. Execute
+            # the commands that were held back for it now, so that the error is the last reply.
             if self._parser.broken:
                 items += session.release_held(self.client)
             self._parser.broken |= session.is_broken
@@ -508,7 +515,7 @@ class ClientConnection:
         ``leave_loop``.
         """
         if self.state is RETURNED:
-            return False  # The client's thread is about to read.
+            return False  # The client's thread is taking over this connection.
         try:
             is_new = not self._unparsed
             data = receiver.receive(self._sock) if is_new else self._take_unparsed()
@@ -542,7 +549,9 @@ class ClientConnection:
             if data:
                 self.client.last_request.at_s = self._service.clock.now_s()
             self._feed_parser(data)
-            self._mark_active()  # a partial request changes no state, but may stall
+            # Put the client on the list for timeout checks, because it may never finish a partial
+            # request.
+            self._mark_active()
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
         if self.state is not IDLE or self._at_eof or parser.broken or parser.is_paused:
@@ -577,8 +586,9 @@ class ClientConnection:
 
     @property
     def _may_await_rest(self) -> bool:
-        """Whether only part of a request has arrived, and it is small enough for the event loop to
-        finish.
+        """Whether a request has arrived only in part, and the event loop can wait for the rest.
+
+        A large request is left to the client's thread instead.
         """
         if self.items or self.state is not IDLE or self._should_close() or self.client.user is None:
             return False
@@ -605,7 +615,7 @@ class ClientConnection:
         return b"".join(replies)
 
     def end_batch(self) -> bool:
-        """Become IDLE after a request in the batch has been answered, and return True.
+        """Return to the state IDLE after the event loop has answered a request, and return True.
 
         Returns False if the event loop has stopped reading this socket meanwhile. The connection is
         then closed, or its thread is woken.
@@ -634,8 +644,9 @@ class ClientConnection:
         if previous in (IDLE, LISTENING):
             self._wake_thread()
         elif previous is BATCHED and (blocked := self.client.blocked):
-            # A blocked client has sent more, or has disconnected. The event loop no longer reads
-            # its socket, so watch separately for a disconnect.
+            # A client in a blocking command such as BLPOP has sent more input, or has disconnected.
+            # The event loop no longer reads its socket, so watch separately for a disconnect, which
+            # must cancel the blocking command.
             self._watches_disconnect = True
             unblock = partial(self._service.blocked_clients.unblock, blocked)
             self.client.socket.watch_disconnect(unblock)
@@ -653,8 +664,9 @@ class ClientConnection:
         return self._has_ended and not must_linger and client.output_buffer is None
 
     def _wake_thread(self) -> None:
-        # Register a CONFIG SET before the thread wakes. An INFO that arrives later on another
-        # connection must find it and wait for it.
+        # As in Redis, an INFO on another connection must not be answered before a CONFIG SET that
+        # arrived earlier. So if the next command is a CONFIG SET, register it now: the thread may
+        # wake too late to do that.
         pending = self._service.runtime_config.pending_config_sets
         config_set = (
             PendingConfigSet(pending, self._service.clock)
@@ -699,10 +711,10 @@ class ClientConnection:
         self._reader.pacers.requests.call(partial(self._thread.submit, self._serve))
 
     def send_results(self, request: Request) -> None:
-        """Send the replies to a request of the batch. Commands without a result have yet to run.
+        """Send the replies to a request that the event loop has executed. This never blocks.
 
-        This never blocks, even if the client does not read. Slow work goes to the client's thread,
-        and so does any data that the socket does not accept at once.
+        The client's thread is left to execute any commands that have no result yet, to encode large
+        replies, and to send any data that the socket does not accept at once.
         """
         client, data = self.client, b""
         if request.is_fast_path:
@@ -726,7 +738,9 @@ class ClientConnection:
             and (data := resp.encode_short_replies(results, client.protocol))
         ):
             return data
-        self.executor.runner.reset_pipeline_timeout()  # The remaining commands get a fresh timeout.
+        # Commands that are still to execute may wait for a primary afresh, whatever earlier ones
+        # have waited.
+        self.executor.runner.reset_pipeline_timeout()
         limit_bytes = TEXT_REPLY_BYTES_MAX if client.wire_protocol == "lines" else REPLIES_BYTES_MAX
         if self.items and (refusal := _first_refusal(results)):
             self.executor.runner.refuse_rest_of_pipeline(refusal)
@@ -737,12 +751,13 @@ class ClientConnection:
         return b""
 
     def send_batch_reply(self, data: bytes) -> None:
-        """Send encoded replies without blocking, and finish the batch."""
+        """Send encoded replies without blocking, then go on with the client's next request."""
         cache, output_buffer = self.client.cache, self.client.output_buffer
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # An empty output buffer stays empty during this send, because invalidations are held
+            # Write to the socket directly only if nothing is waiting in the output buffer. The
+            # buffer can't fill during this send, because client-side caching invalidations are held
             # back until ``engine.finish``.
             is_free = output_buffer is None or output_buffer.is_empty
             if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
@@ -784,7 +799,8 @@ def lingering_close(sock: socket.socket) -> None:
         # ConnectionError.
         return
     _set_receive_timeout(sock, 1)
-    # A client that is still sending an oversized request reads the reply only afterwards.
+    # A client that is still sending an oversized request reads the error only when it has sent
+    # everything. So keep discarding its input for a while.
     deadline = RealDeadline(LINGER_S)
     while deadline.left_s and sock.recv(RECEIVE_BYTES):
         pass

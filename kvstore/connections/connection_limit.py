@@ -35,7 +35,9 @@ log = logging.getLogger(__name__)
 TOO_MANY_CLIENTS: Final = "max number of clients reached"  # Redis uses the same text.
 SLOTS_MAX: Final = 64
 PROBING_SHARE_MAX: Final = 0.25
-EVICTION_WAIT_S: Final = 1.0  # The thread of an evicted connection exits within milliseconds.
+# How long a new connection waits for an evicted one to free its slot. That normally takes
+# milliseconds.
+EVICTION_WAIT_S: Final = 1.0
 ACCEPT_PAUSE_S: Final = 0.1
 
 
@@ -84,8 +86,10 @@ class ConnectionSlot:
         return encrypted
 
     def await_client(self) -> bool:
-        """Wait for the client's first bytes if this kind of slot requires them. Returns False to
-        drop it.
+        """Return whether to serve the new connection.
+
+        A subclass may first wait for the client to send something, and return False if it stays
+        silent.
         """
         return True
 
@@ -106,8 +110,9 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
 
     daemon_threads = True
     request_queue_size = LISTEN_BACKLOG
-    # The node keeps some of the system's threads in reserve. This port's connections leave this
-    # share of that reserve unused.
+    # Under a system limit on threads, the node keeps some threads in reserve for its own work. This
+    # is the fraction of that reserve that this port's connections must leave free: 1.0 means all of
+    # it.
     task_reserve_share = 1.0
 
     def __init__(self, host: str, port: int, clock: Clock) -> None:
@@ -121,8 +126,8 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         # The candidates for eviction, oldest first. A slot whose client has logged in is removed
         # only when eviction reaches it.
         self._unauthenticated: dict[object, ConnectionSlot] = {}
-        # The connections of failure detectors, which are not evicted although they have not logged
-        # in.
+        # The connections on which clients only probe whether this node is alive. They never log in,
+        # but are not evicted for that.
         self._spared: set[object] = set()
 
     @property

@@ -24,7 +24,8 @@ class ConnectionState(IntEnum):
     POSTPONED = auto()
     # The event loop owns the requests, and reads the socket.
     BATCHED = auto()
-    # The event loop owns a request, and more input waits for the client's thread. Nobody reads.
+    # The event loop is executing a request, and further input has arrived, which the client's
+    # thread will handle afterwards. Until then, nobody reads the socket.
     BACKLOGGED = auto()
     # The event loop has handed requests or replies to the client's thread, which has yet to take
     # them.
@@ -42,14 +43,14 @@ TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "sleep": {AWAKE: IDLE, POSTPONED: IDLE},
     "listen": {AWAKE: LISTENING, POSTPONED: LISTENING},
     "postpone": {IDLE: POSTPONED},
-    # The first requests arrived together with the end of the TLS handshake.
+    # A new connection already has requests, because they arrived with the end of its TLS handshake.
     "open_with_requests": {AWAKE: BATCHED},
     "begin_batch": {IDLE: BATCHED},
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
     "return": {BATCHED: RETURNED, BACKLOGGED: RETURNED},
     "take_back": {RETURNED: AWAKE},
-    # The event loop may see the socket as readable once more after it has given the connection up.
-    # That leaves the state unchanged.
+    # The event loop stops reading the socket. This event can repeat, because the loop may see the
+    # socket as readable once more afterwards. The repeat leaves the state unchanged.
     "leave_loop": {IDLE: AWAKE, LISTENING: AWAKE, BATCHED: BACKLOGGED}
     | {state: state for state in (POSTPONED, BACKLOGGED, RETURNED, AWAKE, CLOSED)},
     "close": {IDLE: CLOSED, LISTENING: CLOSED, AWAKE: CLOSED},

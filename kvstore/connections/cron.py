@@ -54,11 +54,12 @@ class ServerCron:
             service.node.loop, service.fair_queue, self._current_work
         )
         self._was_halted = False  # Whether the node was halted at the last tick.
-        # When this node last had a primary and was not stalled.
+        # The last time at which this node knew a primary and was able to apply its entries.
         self._had_primary_s = service.clock.now_s()
         # When the next check of the clients and of the node's health is due.
         self._checks_due_s = service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
-        # The totals of clients' traffic before the last sleep.
+        # How much the clients had sent in total before the last sleep. A change shows that they are
+        # active.
         self._received = service.statistics.traffic.received.totals()
         self._resumed = threading.Event()  # Setting it ends the long sleep of an idle node.
         service.node.internal.call_when_idleness_ends(self._resumed.set)
@@ -77,7 +78,8 @@ class ServerCron:
         self._resumed.set()
         if self._thread is not None:
             self._thread.join()
-        # Let background work run at full speed, because the last save has no clients to yield to.
+        # Background work is normally throttled in favor of clients. The node is stopping, so let
+        # its final save run at full speed.
         self._service.machine.background.share = 1.0
 
     def _run(self) -> None:
@@ -99,8 +101,8 @@ class ServerCron:
             self._stopped.wait(INTERVAL_S)
         elif not self._stopped.is_set():
             self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
-            # The node had a primary during this whole sleep, because losing it would have ended the
-            # sleep.
+            # Count the sleep as time with a primary. Had the node lost its primary, that would have
+            # woken this thread.
             self._had_primary_s = service.clock.now_s()
 
     def tick(self) -> None:

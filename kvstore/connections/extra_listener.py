@@ -27,7 +27,7 @@ class ExtraListener(AcceptLoopServer):
         return self._port.accept(self.socket)
 
     def service_actions(self) -> None:
-        """Run between two accepts."""
+        """Call ``between_accepts``. The accept loop calls this method after each new connection."""
         self.between_accepts()
 
     def process_request(self, request: object, client_address: object) -> None:

@@ -49,13 +49,14 @@ from raft.util.fatal import FatalErrorGuard
 log = logging.getLogger(__name__)
 
 SHUTDOWN_DRAIN_S: Final = 3.0  # How long a stopping node waits for its last replies to be sent.
-# This long after an accept, the accepting thread tries again to lend its socket to the event loop.
+# The accepting thread leaves accepting to the event loop whenever that can't block. If it can't do
+# so right after an accept, it tries again after this long.
 POLL_INTERVAL_S: Final = 0.1
-# The event loop accepts only while this many slots and threads are free, because an accepting
-# thread may take some of them at the same time.
+# The event loop accepts connections only while this many more clients would fit under the limits on
+# connections and threads. The margin is needed because other threads accept at the same time.
 SPARE_SLOTS: Final = 16
-# In one iteration, the event loop accepts at most this many connections that need a new thread. A
-# write takes several iterations, so long iterations would slow it down.
+# In one iteration, the event loop accepts at most this many connections that need a new thread.
+# More would make the iteration long, and so delay writes, which take several iterations each.
 BURST_ACCEPTS_MAX: Final = 8
 
 
@@ -91,8 +92,8 @@ class TCPServer(LimitedTCPServer):
         # The reserved slots in use, by accepted socket. They let operators connect beyond the
         # limit. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
-        # True if a reserved connection has taken a thread from the reserve that regular connections
-        # must leave free.
+        # True if an operator's connection beyond --max-clients has taken one of the last threads
+        # that the system allows. Regular connections must leave those threads free.
         self._uses_thread_reserve = False
         # True once accepting has stopped. It is set before ``close_clients`` goes through the
         # connections, so a connection that opens later closes itself.
@@ -219,7 +220,8 @@ class TCPServer(LimitedTCPServer):
     def step_down(self) -> None:
         """Close the clients that need the primary itself, now that another node leads."""
         if self.service.settings.witness:
-            return  # No client has taken a witness for the primary.
+            # A witness stores no keys and never serves as the primary, so it has no such clients.
+            return
         if not self.service.serves_as_secondary:
             self.close_clients()
             return
@@ -231,15 +233,14 @@ class TCPServer(LimitedTCPServer):
     # ---- Thread accept-clients, or the event loop in its place ----
 
     def service_actions(self) -> None:
-        """Let the event loop accept while it can. Runs between two accepts."""
+        """Leave accepting to the event loop for as long as possible. Called after each accept."""
         self._lend(0)
 
     def _lend(self, index: int) -> None:
-        """Let the event loop accept on one of ``sockets``, and sleep until it gives the socket
-        back.
+        """Let the event loop accept on ``sockets[index]``, and sleep until it hands that job back.
 
-        If more clients are waiting and no thread is idle, new threads start in the background from
-        now on, so that the event loop need not wait for them.
+        If clients are waiting and no thread is idle, this also switches to starting new client
+        threads in the background, so that the event loop need not wait for them.
         """
         if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
             self._client_threads.starter.activate()
@@ -256,10 +257,10 @@ class TCPServer(LimitedTCPServer):
         return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
 
     def _is_thread_reserve_free(self) -> bool:
-        """Whether all client threads are outside the reserve that is kept for operators.
+        """Whether no client is using one of the last threads, which are reserved for operators.
 
-        If one is not, idle threads must not go to regular connections, which could keep that thread
-        for ever.
+        While such a thread exists, idle threads must not be reused for regular connections. A
+        regular connection could get the reserved thread that way, and keep it for ever.
         """
         if self._uses_thread_reserve and self._allows(1):
             self._uses_thread_reserve = False
@@ -274,8 +275,10 @@ class TCPServer(LimitedTCPServer):
         self.process_request(*accept_client(listening))
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Serve a new connection, unless its client timed out in the listen queue during its
-        handshake.
+        """Serve a new connection, unless it is useless because its client has already given up.
+
+        Such a connection is closed only if the client has sent nothing but setup commands such as
+        HELLO.
         """
         assert isinstance(request, socket.socket)
         if has_timed_out(request):
@@ -296,10 +299,10 @@ class TCPServer(LimitedTCPServer):
         return service.settings.max_clients - service.http_clients_count + len(self._reserved)
 
     def _acquire_reserved_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
-        """Take one of the slots that are reserved for operators. Returns False if none can be
-        freed.
+        """Admit a connection beyond ``--max-clients``, in one of the slots reserved for operators.
 
-        May wait for EVICTION_WAIT_S.
+        If necessary, this evicts another such connection, and waits up to EVICTION_WAIT_S for it to
+        close. Returns False if no slot can be freed.
         """
         may_run = self._client_threads.has_idle_thread or self._task_limit.allows_thread(
             reserved_connections.TASK_RESERVE_SHARE, self._client_threads.starter.pending_count + 1

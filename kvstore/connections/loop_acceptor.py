@@ -30,11 +30,11 @@ class LoopAcceptor:
         can_accept: Callable[[int], bool],
         accept: Callable[[], None],
     ) -> None:
-        """``accept`` accepts and serves one connection. It must not block if ``can_accept``
-        returned True.
+        """Make the listening socket non-blocking, and store the callbacks.
 
-        The argument of ``can_accept`` is the number of connections accepted in this iteration so
-        far.
+        ``can_accept(count)`` returns whether another connection can be accepted without blocking,
+        when ``count`` have been accepted in this iteration of the event loop. ``accept()`` accepts
+        and serves one connection.
         """
         listening.setblocking(False)
         self._loop, self._fd = loop, listening.fileno()
@@ -43,13 +43,14 @@ class LoopAcceptor:
         self._is_stopped = False
 
     def lend(self) -> None:
-        """Let the event loop accept, and sleep until it gives the socket back. Accepting thread
-        only.
+        """Let the event loop accept connections, and sleep until it can't do so without blocking.
+
+        Only the thread that otherwise accepts on this socket may call this.
         """
         self._returned.clear()
         if self._can_accept(0) and not self._is_stopped:
-            # With ``is_peer``, the event loop treats the socket like a peer's, and not like a
-            # client's. It may then call back even if no connection is waiting.
+            # ``is_peer`` gives the socket the same priority as the links to other nodes. As a side
+            # effect, the callback may be called when no connection is waiting.
             self._loop.register(self._fd, self._on_readable, is_peer=True)
             self._returned.wait()
             self._loop.unregister(self._fd)
@@ -62,8 +63,9 @@ class LoopAcceptor:
     def _on_readable(self) -> None:
         for accepted_count in range(ACCEPTS_MAX):
             if not self._can_accept(accepted_count):
-                # Give the socket back only if a connection is certainly waiting. After an accept
-                # there may be none, and if there is one, this method is called again.
+                # The event loop can't accept without blocking. Wake the accepting thread only if
+                # this call has accepted nothing yet. Otherwise the listen queue may be empty by
+                # now, and if it is not, the event loop calls this method again.
                 if not accepted_count:
                     self._give_back()
                 return

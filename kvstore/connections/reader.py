@@ -53,10 +53,12 @@ class ClientReader:
         self._feeds = service.feeds
         self._receiver = SocketReader(RECEIVE_BYTES)
         self._batch = Batch(service)
-        # Calls for the next iteration, just before its batch starts. Any thread may append.
+        # Functions to call in the event loop's next iteration, before it submits the clients'
+        # requests. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
-        # The connections that have asked for a barrier in this iteration. Those that need the same
-        # barrier share it.
+        # The connections whose next command must wait for this node to catch up with the log,
+        # collected during this iteration. Connections that need the same kind of wait (``Barrier``)
+        # share one.
         self._new_barriers: dict[Barrier, list[ClientConnection]] = {}
         # The started barriers that have a timeout, oldest first.
         self._timed_barriers: deque[_Waiting] = deque()
@@ -66,7 +68,9 @@ class ClientReader:
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
         self._loop.steps = self._order_steps()
-        self._loop.wake()  # Some of the steps may have been scheduled already.
+        # A step may have been scheduled before the event loop had this list, so make the loop
+        # check.
+        self._loop.wake()
 
     def _order_steps(self) -> list[Step]:
         """Return the store's steps in each iteration of the event loop, in the order in which they
@@ -84,8 +88,8 @@ class ClientReader:
             self._barrier_step,
             # Send what was published so far, and answer the publishers.
             self._feeds.step,
-            # Start the batch before popped elements are acknowledged, so that both can share a
-            # commit.
+            # Propose the clients' writes first. The entries that confirm the delivery of popped
+            # elements come right after, so that both are committed in one round.
             self._batch.step,
             self._service.pop_acks.step,
             # Serve new connections after the batch, because established connections go first.
@@ -121,11 +125,12 @@ class ClientReader:
         if self._postponed or self._parsed_s >= self._service.fair_queue.quantum_s:
             return False
         self._parsed_s += cost_s
-        self._deferred_step.schedule()  # That step resets the budget for the next iteration.
+        # Schedule ``_run_deferred``, which resets the parsing time for the next iteration.
+        self._deferred_step.schedule()
         return True
 
     def postpone(self, connection: ClientConnection, cost_s: float) -> None:
-        """Queue a connection whose input ``try_charge_parsing`` has refused."""
+        """Parse this connection's input in a later iteration, because this one has no time left."""
         self._postponed.append((connection, cost_s))
 
     def _parse_postponed(self) -> None:
@@ -185,12 +190,13 @@ class ClientReader:
         return self._service.node.internal.leader_changes
 
     def _dispatch(self, connection: ClientConnection, received: Sequence[list[bytes]]) -> bool:
-        """Send the connection's next request along its route.
+        """Start the connection's next request on the event loop, if it can run there.
 
         Returns False if the client's thread must run the request.
         """
         batch = self._batch
-        # Schedule the batch for every route, because starting it also expires the shortcut's cache.
+        # Schedule ``Batch.start`` even if this request does not join the batch. ``choose_route``
+        # caches admission checks in ``batch.shortcut``, and only ``start`` clears that cache.
         batch.step.schedule()
         route, request = choose_route(connection, received, batch.shortcut)
         if request is None:
@@ -227,7 +233,11 @@ class ClientReader:
     # ---- Barriers before a command ----
 
     def _advance_barriers(self) -> None:
-        """Start the new barriers, and resume the connections whose barrier has timed out."""
+        """Start the requested waits for this node to catch up with the log, and end the overdue
+        ones.
+
+        After a timeout, the waiting connections continue as if the node had caught up.
+        """
         now_s, timed = self._service.clock.now_s(), self._timed_barriers
         while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
             self._on_passed(timed.popleft(), None)
@@ -240,11 +250,10 @@ class ClientReader:
         self._barrier_step.timer.reschedule(timed[0].deadline_s if timed else math.inf)
 
     def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
-        """Resume the connections that waited for a barrier. After an error, their threads take
-        over.
+        """Resume the connections that waited for this node to catch up with the log.
 
-        This can be called twice, when the barrier times out and when it is passed. The first call
-        empties the list, so the second does nothing.
+        If the wait has failed, each connection continues on its client's thread. This can be called
+        twice for one wait: when it times out, and when it completes. The second call does nothing.
         """
         due, waiting.connections[:] = waiting.connections[:], []
         for connection in due:

@@ -39,8 +39,9 @@ from raft.transport.tls import TlsSocket
 
 RESERVED_SLOTS: Final = 16
 SILENCE_S: Final = 1.0
-# Reserved connections leave this share of the node's spare threads unused. HTTP health checks leave
-# less, so they still get a thread when operators no longer do.
+# Under a system limit on threads, the node keeps some threads in reserve. Operators' connections
+# beyond --max-clients must leave this fraction of the reserve free. HTTP health checks may use more
+# of it, so they still get a thread when operators no longer do.
 TASK_RESERVE_SHARE: Final = 0.75
 
 # A command name without a subcommand allows all of its subcommands.
@@ -66,8 +67,8 @@ def is_administration(client: Client, argv: list[bytes]) -> bool:
 
 
 def _is_handshake_or_probe(argv: Argv) -> bool:
-    # ONCE PROBE is allowed because it asks about other connections, which the node has already
-    # accepted.
+    # With ONCE PROBE, a client asks whether its other connections to this node are still being
+    # served. A full node must answer that, because it has already accepted those connections.
     is_probe = [*argv[:2]] == [b"ONCE", b"PROBE"]
     return is_probe or Treatment.ALLOWED_WHEN_FULL in handshake_treatment(argv)
 
@@ -85,8 +86,8 @@ class ReservedSlot(ConnectionSlot):
         self.is_operator = False  # The client has sent an administration command.
         self.used_s = service.clock.now_s()  # When the client connected, or sent its last command.
         self._service = service
-        # Guards setting the next three fields. It ensures that the refusal is never sent while a
-        # command runs, in the middle of a reply, or during a TLS handshake.
+        # Guards setting the next three fields. It ensures that the error for too many clients is
+        # never sent while a command runs, in the middle of a reply, or during a TLS handshake.
         self._lock = threading.Lock()
         self.is_refused = False
         self._is_answering = False
@@ -211,8 +212,9 @@ class ReservedConnection(ClientConnection):
         if is_administration(self.client, item):
             self._slot.is_operator = True
             return True
-        # Only an operator may PING. An application's health check must not find a full node
-        # healthy.
+        # PING is allowed only after an administration command has shown the client to be an
+        # operator. Otherwise an application's health check would succeed at a node that has no room
+        # for it.
         is_operators_ping = self._slot.is_operator and item[0].upper() == b"PING"
         is_harmless = is_operators_ping or _is_handshake_or_probe(item)
         return is_harmless and not admission.is_paused(self.client, item)

@@ -36,8 +36,8 @@ from raft.transport.tls import HELLO_BYTE, TlsSocket
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_S: Final = 10.0
-# The limits on the time and the number of handshake steps in one iteration of the event loop. At
-# least one step always runs, however long it takes.
+# The limits for work on TLS handshakes in one iteration of the event loop: the least and the most
+# time that it is allowed, and the most steps. A step processes the input of one handshake.
 TURN_S_MIN: Final = 0.002
 TURN_S_MAX: Final = STEP_S_MAX / 2
 TURN_STEPS_MAX: Final = 64
@@ -66,8 +66,8 @@ class TlsHandshakes:
         self._service, self._listen_queues = service, listen_queues
         self._loop, self._clock = service.node.loop, service.clock
         self._unfinished: set[Handshake] = set()  # Any thread may add to this set.
-        # The handshakes with input to process: those that have not begun, and those that have. Only
-        # the event loop uses these queues.
+        # The handshakes with input to process. ``_new`` has those that this node has not started
+        # on, and ``_begun`` those that are under way. Only the event loop uses these queues.
         self._new: deque[Handshake] = deque()
         self._begun: deque[Handshake] = deque()
         # Since when the queued handshakes have been waiting for the event loop.
@@ -124,9 +124,10 @@ class TlsHandshakes:
         self.step.schedule()
 
     def _take_turn(self) -> None:
-        """Advance the handshakes that have input, for about as long as they have had to wait.
+        """Advance the handshakes that have input, for a limited time.
 
-        That gives handshakes up to half of the event loop's time. At least one step always runs.
+        They get about as much time as the event loop has just spent on other work while they
+        waited, so they take up to half of its time. At least one handshake always advances.
         """
         now_s = self._clock.now_s()
         until_s = now_s + min(max(now_s - self._waiting_since_s, TURN_S_MIN), TURN_S_MAX)
@@ -145,7 +146,8 @@ class TlsHandshakes:
         except OSError as error:
             self.log_failure(handshake.slot, handshake.address, error)
             sock = handshake.slot.sock
-            # Count a client that gave up before the node had started on its handshake.
+            # The client may have timed out before this node started on its handshake. Count that,
+            # because many such timeouts indicate a retry storm.
             if not isinstance(sock, TlsSocket) and has_timed_out(sock):
                 self._listen_queues.on_timed_out(
                     self._clock.now_s(), gone_s=seconds_since_close(sock)

@@ -71,8 +71,8 @@ def listen_at(path: Path, mode: int = SOCKET_MODE, group: str = "") -> socket.so
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         directory = os.open(path.parent, os.O_RDONLY)
-        # Without the lock, two nodes that start together could both find a stale file, and one
-        # would remove the other's new socket.
+        # Lock the directory. Otherwise two nodes that start together could both find a stale socket
+        # file, and the slower one would remove the socket that the faster one has just created.
         _lock_if_possible(directory)
         if _is_stale_socket(path):
             path.unlink()
