@@ -58,8 +58,9 @@ _ClientTest = Callable[[Client], bool]
 class Condition(NamedTuple):
     """One reason to reject a command.
 
-    The last two fields tell the shortcuts when they may skip the check. If a row has neither, the
-    commands that it applies to never take a shortcut.
+    For speed, common commands skip ``check`` while ``node_passes`` or ``client_passes`` shows that
+    it can't fail. If a condition defines neither, the commands that it applies to are always
+    checked.
     """
 
     applies_to: Callable[[CommandSpec], bool]
@@ -72,7 +73,8 @@ class Condition(NamedTuple):
 
 
 def _check_database_numbers(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    # An invalid number in the log would halt members that run an older version.
+    # Reject an invalid database number before it enters the log, because members that run an older
+    # version would halt on such an entry.
     try:
         for number in databases_of(registry.unwrap_session(argv)):
             client.service.store.databases.check(number)
@@ -98,10 +100,12 @@ def _check_witness(client: Client, spec: CommandSpec, argv: Argv) -> KVError | N
 
 
 def _check_script_evicted(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    """Make a client in a batch session reconnect if the cache may have evicted one of its scripts.
+    """Return ResumeError if the script is not cached, and may have been evicted since it was sent.
 
-    The client sends its scripts again when it reconnects. This refusal comes at most once while the
-    cache turns over, so a script that was never loaded still gets NOSCRIPT.
+    This applies only to clients that reconnect and retry by themselves (ONCE HELLO). The error
+    makes such a client reconnect, and it then sends its scripts again. If no script that was used
+    during this connection has been evicted, there is no error here, so an unknown script gets
+    NOSCRIPT.
     """
     if (mode := client.session_mode) is None:
         return None
@@ -151,10 +155,10 @@ def _takes_writes_of(client: Client) -> bool:
 
 
 def _is_write(spec: CommandSpec) -> bool:
-    """Whether a command really writes.
+    """Whether a command changes data, as opposed to a read that merely goes through the log.
 
-    A read whose reply a batch session must keep goes through the log too. It then has the flags
-    "write" and "logged".
+    A read goes through the log if its reply must be stored for a client's retry. Its spec then has
+    the flag "logged" in addition to "write".
     """
     return "write" in spec.flags and "logged" not in spec.flags
 
@@ -173,7 +177,7 @@ _AVAILABILITY_CONDITIONS: Final = (
     Condition(
         lambda spec: "write" in spec.flags,
         _check_migrated,
-        # Writes leave the shortcut as soon as a migration begins.
+        # As soon as a migration to another store has begun, each write must be checked.
         lambda service: service.machine.store.migration is None,
     ),
     Condition(
@@ -182,7 +186,8 @@ _AVAILABILITY_CONDITIONS: Final = (
         lambda service: service.machine.store.migrated_error is None,
     ),
     Condition(
-        # A read that older members don't know can enter the log inside a transaction.
+        # Check new read commands too. Inside a transaction that writes, a read enters the log,
+        # where members that run an older version would not understand it.
         lambda spec: "write" in spec.flags or "script" in spec.flags or spec.level > 1,
         _check_cluster_level,
         lambda service: service.machine.store.cluster_level.level >= registry.COMMANDS_LEVEL,
@@ -217,7 +222,8 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
     for check in _request_checks(spec):
         if refusal := check(client, spec, item):
             return refusal
-    # Some commands have a variant of their spec, which says how this call of them is executed.
+    # Return the variant of the spec that fits these arguments. For example, a command that can
+    # write is executed as a read if this call only reads.
     if spec.node_subcommands and item[1].upper() in spec.node_subcommands:
         return spec.node_spec
     if "write" in spec.flags and not registry.only_reads(spec, item):
@@ -286,11 +292,12 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
 
 
 class Shortcut:
-    """Says whether simple commands may skip ``admit``, because every condition would pass them.
+    """Says whether simple commands may skip the checks of ``admit``, because none could fail now.
 
-    A simple command is a write or a brief read whose admission does not depend on its arguments:
-    see ``simple_request_kind``. Only the event loop uses this class. The two tests run for every
-    request, so they are callable fields, which cost less than methods.
+    A simple command is a write or a brief read whose checks do not depend on its arguments: see
+    ``simple_request_kind``. Only the event loop uses this class. ``is_open_for_client`` and
+    ``is_open_for_kind`` run for every request, so they are fields, which are faster to call than
+    methods.
     """
 
     def __init__(self, service: Service, conditions: Sequence[Condition] = CONDITIONS) -> None:
@@ -303,14 +310,19 @@ class Shortcut:
             ]
             for kind in ("read", "write")
         }
-        # Says whether a client passes all conditions that depend on who it is.
+        # Says whether a client passes all checks that depend on the client, such as its
+        # permissions.
         self.is_open_for_client = reduce(_both, client_tests)
-        # Says whether this node passes all other conditions for simple commands of a kind, which is
-        # "read" or "write". The answer is cached until ``expire``.
+        # Given "read" or "write", says whether simple commands of that kind pass all checks that
+        # depend on this node's state, such as free memory. The answer is cached until ``expire``.
         self.is_open_for_kind = cache(lambda kind: _passes_all(node_tests[kind], service))
 
     def expire(self) -> None:
-        """Forget the cached answers. Call it in each iteration of the event loop that has asked."""
+        """Clear the cache of ``is_open_for_kind``.
+
+        The event loop must call this in each iteration that has used the cache, or it would get
+        stale.
+        """
         self.is_open_for_kind.cache_clear()
 
 
@@ -332,7 +344,10 @@ _AVAILABILITY_TESTS: Final = [
 
 
 def is_fully_available(service: Service) -> bool:
-    """Whether ``check_availability`` would now pass every command other than SWAPDB."""
+    """Whether no migration, older member, or lack of memory or disk could get a command rejected.
+
+    SWAPDB is the exception: it always needs its own check of the disk space.
+    """
     return _passes_all(_AVAILABILITY_TESTS, service)
 
 
@@ -348,7 +363,8 @@ def paused_kind(client: Client, item: ParsedRequest) -> Literal["write", "read"]
     if isinstance(spec, KVError) or spec.flags & {"unpaused", "no_auth"}:
         return None
     assert not isinstance(item, KVError)
-    # A pause outlasts restarts, so an operator must be able to connect and end it.
+    # CLIENT UNPAUSE and the commands that set up a connection are never paused. An operator must be
+    # able to connect and end a pause, because even a restart does not end it.
     ends_pause = spec.name == "CLIENT" and item[1].upper() == b"UNPAUSE"
     if ends_pause or Treatment.UNPAUSED in handshake_treatment(item):
         return None
@@ -391,7 +407,10 @@ def _may_write(service: Service, spec: CommandSpec, argv: Argv) -> bool:
 def recheck_permissions(
     client: Client, commands: Iterable[tuple[CommandSpec, Argv]]
 ) -> KVError | None:
-    """Check admitted commands again after an ACL change. Records and returns the first refusal."""
+    """Check the permissions for commands again, because the ACL has changed since the first check.
+
+    Returns the error for the first forbidden command, if any, and adds it to ACL LOG.
+    """
     client.refresh_user()
     error = permission_error(client, commands)
     client.service.access.record_denial(client, error)

@@ -54,9 +54,12 @@ class Attempt(ABC):
         on_done: Callable[[Sequence[Request], int], None],
         run: Callable[..., None] = operator.call,
     ) -> None:
-        """``on_done`` gets the requests, each with its results or a ``failure``, and their log index.
+        """Prepare the attempt, without starting it.
 
-        ``run(step, *args)`` runs each step that follows a callback. The default runs it at once.
+        At the end, ``on_done`` gets the requests and the log index of their last entry. Each
+        request then has its results or a ``failure``. Whenever a wait ends, the attempt continues
+        by calling ``run(step, *args)``, so the caller can choose the thread. The default runs the
+        step at once.
         """
         self._requests, self._on_done, self._run = requests, on_done, run
         self._service = requests[0].client.service
@@ -83,11 +86,14 @@ class Attempt(ABC):
 
     @abstractmethod
     def _start_writes(self) -> None:
-        """Propose the writes at once. This is called if no running script is holding writes back."""
+        """Propose the writes now. Called only if they need not wait for a running Lua script."""
 
     @abstractmethod
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        """Return the ACL revision and the user name that the store checks when it applies the entry."""
+        """Return the ACL version under which the writes were permitted, and their user's name.
+
+        Both go into the log entry, so that the store can refuse it if the permissions have changed.
+        """
 
     @abstractmethod
     def _on_applied(self, pending: PendingRequest) -> None:
@@ -99,8 +105,9 @@ class Attempt(ABC):
     def _propose(self, *, must_check_role: bool) -> None:
         """Propose the writes. Continues in ``_on_applied``.
 
-        With ``must_check_role``, the writes of a client that only the primary serves fail at a
-        secondary, instead of being forwarded.
+        A secondary normally forwards writes to the primary. But some clients, such as plain-text
+        ones, must be redirected instead. With ``must_check_role``, their writes fail unless this
+        node leads.
         """
         requests, node = self._requests, self._service.node
         ack_before_apply = requests[0].ack_before_apply
@@ -108,7 +115,9 @@ class Attempt(ABC):
         only_in_term = 0
         try:
             if must_check_role and not all(r.client.is_served_by_any_node for r in requests):
-                only_in_term = node.term  # The leadership may end right after the check.
+                # Tie the proposal to this term, because this node may lose its leadership right
+                # after the check.
+                only_in_term = node.term
                 node.check_leading()
             acl_revision, user = self._prepare_proposal()
             self._service.proposer.propose_later(
@@ -233,7 +242,8 @@ class Attempt(ABC):
         if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
             client.close_after_reply()  # The client has left, so execute nothing more.
         else:
-            # A command that never had to wait counts as an ordinary read or write.
+            # For the statistics, a blocking command that never had to wait is an ordinary read or
+            # write.
             if not blocked.wait_entries:
                 request.kind = "read" if blocked.is_reading else "write"
             client.record_write(last_index)
@@ -249,16 +259,18 @@ class BatchAttempt(Attempt):
     _is_on_loop = True
 
     def _start_writes(self) -> None:
-        # The batch has just checked that this node serves all of these clients.
+        # ``Batch`` has just taken out any clients that must be redirected to the primary.
         self._propose(must_check_role=False)
 
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        # A batch has many users, so it names none. If the store refuses the batch because some user
-        # has changed, each client's thread tries again.
+        # These writes may come from many users, so the entry names no user. A change to any user
+        # then makes the store refuse all of them, and each client's thread retries its own request.
         return min(map(_acl_revision_of, self._requests)), b""
 
     def _on_applied(self, pending: PendingRequest) -> None:
-        # Raft has already waited for a primary, so any other error is final and becomes the reply.
+        # After these two errors nothing was executed, and a retry may succeed. Any other error
+        # becomes the reply: Raft has already waited for a primary, so there is no point in waiting
+        # again.
         if isinstance(pending.error, (AskAgainError, OutdatedError)):
             self._fail(pending.error)
         else:
@@ -276,14 +288,19 @@ class ThreadAttempt(Attempt):
         self._propose(must_check_role=True)
 
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        """Also propose the clock entry that a write with an expiry in Unix time may need first."""
+        """Return the request's ACL version and user name, for the store to check.
+
+        If the request sets an expiry in Unix time, this may first propose an entry that records the
+        offset between Unix time and the cluster's clock.
+        """
         (request,) = self._requests
         if clock := clock_entry_for(request):
-            with suppress(RaftError):  # The write itself will meet the same error.
+            # Ignore an error here. Proposing the write will raise the same error, and report it.
+            with suppress(RaftError):
                 self._service.node.propose_later(clock, lambda _: None)
-        # ONCE ACK confirms that a popped element has arrived. It carries no ACL revision, so the
-        # store can't refuse it: an element that was popped before a pause must still reach its
-        # client.
+        # With ONCE ACK, a client confirms that it has received a popped element. The store refuses
+        # entries with an ACL revision during CLIENT PAUSE, so the ACK carries none: a client must
+        # be able to finish a pop that it made before the pause.
         acl_revision = None if type(request) is PopAck else request.acl_revision
         return acl_revision, request.client.user_name
 
@@ -301,10 +318,11 @@ class ThreadAttempt(Attempt):
 def _sort_into_log_order(
     requests: list[Request],
 ) -> tuple[list[FastPathSets], list[tuple[BatchTag, FastPathSets]], list[Write]]:
-    """Return the fast-path SETs, those of batch sessions with their tags, and all other writes.
+    """Split the writes into three groups, and sort ``requests`` in place into the same order.
 
-    The proposer logs the three groups in this order, and the results come back in log order. So
-    ``requests`` is sorted the same way, in place.
+    The groups are pipelines of plain SETs, such pipelines with the tag that identifies a retry, and
+    all other writes. They enter the log in this order, so their results come back in this order
+    too.
     """
     sets: list[FastPathSets] = []
     tagged_sets: list[tuple[BatchTag, FastPathSets]] = []
@@ -363,7 +381,8 @@ def track_reads(request: Request) -> None:
         return
     is_read = request.kind != "write" and type(request) is not Watch
     reads: Sequence[Argv] = request.argvs if is_read else ()
-    # Track the keys of every command that does not write. Tracking too many keys is harmless.
+    # These requests can mix reads and writes, so track the keys of all commands that do not write.
+    # OPTIN and OPTOUT are ignored here, because an extra invalidation is harmless.
     if isinstance(request, Transaction) or request.tags:
         reads = [argv for argv in request.argvs if "write" not in registry.lookup(argv).flags]
     elif cache.mode.opts_in:

@@ -98,8 +98,9 @@ class Executor:
                 if admission.is_paused(client, item):
                     break
                 spec = self._admit(item)
-                # Stop before a later MULTI: it may begin a complete transaction, which is cheaper
-                # to run as one request.
+                # Stop before a MULTI that is not the first item. If its EXEC has arrived too, the
+                # whole transaction can run as one request, which is cheaper than queuing each
+                # command.
                 if replies and (client.is_closing or spec is _MULTI):
                     break
                 replies.append(join_encoded(self._execute_admitted([item], 0, spec)[1]))
@@ -112,7 +113,8 @@ class Executor:
 
     def exec_request(self, argv: Argv) -> Request | None:
         """Return the transaction that this EXEC ends, or None if the event loop can't run it."""
-        # Forget an earlier timeout, which would otherwise fail a PUBLISH in this transaction.
+        # An earlier command may have timed out waiting for a primary. Forget that, or a PUBLISH in
+        # this transaction would get the same error without being tried.
         self.runner.reset_pipeline_timeout()
         return self._transactions.exec_request(argv, self)
 
@@ -136,8 +138,8 @@ class Executor:
                     yield from self._reject_paused(items[position], error)
                     position += 1
                 continue
-            # After CLIENT REPLY OFF or SKIP, execute one command at a time, because the next one
-            # may want its reply.
+            # After CLIENT REPLY OFF or SKIP, execute one command at a time. Only this command's
+            # reply is certain to be dropped, and the next command's may be due again.
             if self._client.replies_to_skip:
                 count, replies = self._execute_next([items[position]], 0)
                 position += count
@@ -145,7 +147,8 @@ class Executor:
                 position, replies = self._execute_next(items, position)
             if self._client.replies_to_skip:
                 self._client.replies_to_skip -= 1
-                # Drain the generator to run the command, but keep the flushes for earlier replies.
+                # Drop the reply, but consume the generator, because that runs the command. Pass on
+                # each b"", which tells the caller to send the earlier replies.
                 yield from (reply for reply in replies if reply == b"")
             else:
                 yield from replies
@@ -183,8 +186,9 @@ class Executor:
             return start + 1, [encode(client, [], reply)]
         if isinstance(spec, KVError):
             if type(first) is ResumeRequest:
-                # ONCE RESUME was refused, so earlier attempts at its batch have not been fenced
-                # off. The commands after it must not execute, or they could take effect twice.
+                # ONCE RESUME begins a retry, and stops earlier attempts at the same commands from
+                # executing. It was refused, so the retried commands after it must not run, or they
+                # could take effect twice.
                 client.close_after_reply()
             return start + 1, self._reject([first], self._transactions.on_rejected(first, spec))
         assert not isinstance(first, KVError)
@@ -210,8 +214,10 @@ class Executor:
         return end, self._execute_local(spec, first)
 
     def _admit(self, item: ParsedRequest) -> CommandSpec | KVError:
-        """Admit an item. If the cluster level seems too low for it, catch up with the log and try
-        again.
+        """Return the command's spec if it may run now, or the error to reject it with.
+
+        If the command seems too new for the cluster's oldest member, this node may just have missed
+        an upgrade. It then catches up with the log, and checks again.
         """
         spec = admission.admit(self._client, item)
         if isinstance(spec, NotYetKnownError):
@@ -239,7 +245,8 @@ class Executor:
         client, header = self._client, resume.header
         # WAIT must cover any writes that this batch made over the previous connection.
         client.writes.has_inherited = True
-        # If the batch has no writes, all of it can simply execute again.
+        # Without writes, it is safe to execute all commands again, so assume that none was
+        # executed.
         found = [Replay(0, {})]
         if resume.has_writes and (
             error := self.runner.run_with_retry(
@@ -316,13 +323,16 @@ class Executor:
                 yield from self._execute_all([cast("list[bytes]", argv) for argv, _ in group])
 
     def _finish(self, item: ParsedRequest) -> Iterator[bytes]:
-        """Send the reply to ``item``, then release the invalidations or the popped element that it
-        held.
+        """Flush the reply to ``item``, and then do the work that had to wait until it was sent.
+
+        That is to let further invalidations through to a client with tracking on, and to record
+        that a popped element has been sent.
         """
         if (cache := self._client.cache) is not None:
             name = "" if isinstance(item, KVError) else registry.command_name(item[0])
-            # CLIENT CACHING applies to the next command only. ONCE does not count, because a proxy
-            # may put ONCE FENCE before the read.
+            # CLIENT CACHING applies only to the next command, so its effect ends here. ONCE
+            # commands don't end it, because a proxy may insert one between CLIENT CACHING and the
+            # client's read.
             if name not in ("CLIENT", "ONCE"):
                 cache.has_caching_override = False
             yield self._service.feeds.tracking.take_messages(cache)
@@ -344,7 +354,8 @@ class Executor:
     ) -> Iterator[Encoded]:
         yield encode(self._client, argv, reply)
         if self._service.feeds.monitors:
-            # Flush, so that a MONITOR client sees its own command after the reply.
+            # Send the reply now. If this client uses MONITOR, the line for its own command must
+            # follow the reply.
             yield b""
         request_stats.record_local_command(self._client, argv, reply, busy_s)
 
@@ -355,8 +366,9 @@ class Executor:
             # Wait for a primary. If none appears in time, the command's reply says so.
             self.runner.run_with_retry(self._require_known_primary)
         replies: list[Reply] = []
-        # Time spent waiting must not count, so a thread reads its CPU clock. That costs a system
-        # call, which the event loop can save because it never waits.
+        # Measure the handler's time without any waits. On the client's thread that needs the
+        # thread's CPU clock, which costs a system call. The event loop never waits, so it can use
+        # the ordinary clock.
         clock = self._service.clock
         read_s = clock.now_s if self._client.is_on_loop else clock.thread_cpu_s
         began_s = read_s()
@@ -375,7 +387,9 @@ class Executor:
     def _dispatch(self, name: str, argv: Argv) -> Reply:
         if name in TRANSACTION_COMMANDS:
             return self._transactions.execute(name, argv, self)
-        # A handler on the event loop never waits for the log, so its admission can't become stale.
+        # A handler that waits for the log must check its permissions again afterwards, because the
+        # ACL may have changed meanwhile. A handler on the event loop never waits, so it needs no
+        # such check.
         if self._client.is_on_loop:
             return FUNCTIONS[name](self._client, argv)
         token = RECHECK_ADMISSION.set(partial(admission.recheck_local_command, self._client, argv))
@@ -389,9 +403,9 @@ class Executor:
         if self._node.halt_reason:
             return
         if self._node.is_leader:
-            # This node may have been suspended and replaced without knowing it, so confirm its
-            # leadership with a read barrier. A new primary may first have to wait for the lease of
-            # the previous one to end, as it must for any read.
+            # This node may only believe that it leads, for example after its process was suspended.
+            # So confirm the leadership as for a linearizable read. Like any read, this may have to
+            # wait for the previous primary's lease to end.
             has_leases = self._service.settings.read_mode == "lease"
             self._node.read_barrier(
                 forward_to_leader=has_leases and self._client.is_served_by_any_node
@@ -428,14 +442,15 @@ class Executor:
             request_stats.record_local_command(self._client, argv, None)
 
     def _prepare_for_pushes(self) -> None:
-        """Open the output buffer for push messages.
+        """Open the output buffer, through which a subscribing client gets its messages.
 
-        Raises NoPrimaryError if this node is closing its connections, and the client can subscribe
-        at another node instead.
+        Raises NoPrimaryError instead if this node is about to close the connection, and the client
+        is one that fails over by itself. That client then subscribes at another node.
         """
         client = self._client
-        # ``ClientMover._try_end`` takes this lock too, so it never closes a client that is
-        # subscribing.
+        # A stopping node takes the same lock to close a client (``ClientMover._try_end``). So
+        # either the subscription is refused here, or the node sees it and does not close the
+        # client.
         with self._service.feeds.tracking.lock:
             if client.state is not OPEN and client.session_mode and not client.is_listening:
                 raise NoPrimaryError("this node is closing its connections")
@@ -502,8 +517,9 @@ def answer_admin_request(service: Service, line: bytes) -> bytes:
         host, caller_id = ADMIN_CALLER.get()
         is_setuser = len(args) > 2 and [arg.upper() for arg in args[:2]] == [b"ACL", b"SETUSER"]
         if is_setuser and caller_id == REPAIR_CALLER_ID:
-            # Skip admission, so that CLIENT PAUSE can't hold the repair. There may be no user left
-            # who could end the pause.
+            # This is an operator's emergency repair of a user, such as after a lost password. Skip
+            # the usual checks, so that CLIENT PAUSE can't block it: nobody may be able to log in
+            # and end the pause.
             repair = partial(acl_commands.repair_user, service, args, host)
             error = executor.runner.run_with_retry(repair)
             return join_encoded([encode(client, args, error or OK)])

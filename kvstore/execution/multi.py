@@ -97,7 +97,8 @@ class TransactionHandler:
         """
         if isinstance(spec, KVError):
             has_no_database = isinstance(spec, NoDatabaseError)
-            # As in Redis, EXEC reports a bad argument and runs the other commands.
+            # As in Redis, a command with a bad argument is still queued. Its error appears in the
+            # reply to EXEC, and the other commands run.
             is_for_exec = has_no_database or admission.has_wrong_arguments(item)
             refusal = None if is_for_exec else spec
         else:
@@ -114,10 +115,9 @@ class TransactionHandler:
         return _QUEUED
 
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
-        """Abort the open transaction, because a command that is not queued, such as EXEC, was
-        rejected.
+        """Abort any open transaction after a command was rejected, and return the error to send.
 
-        Returns the error for the client.
+        This is for the commands that execute at once even after MULTI, such as EXEC itself.
         """
         if self._client.queue is not None:
             self._client.queue.abort()
@@ -135,7 +135,8 @@ class TransactionHandler:
             return None
         if self._client.is_readonly and "read" in spec.flags:
             return None
-        # Redirect cluster clients at the first command.
+        # This client must use the primary. If another node is the primary, redirect the client now,
+        # rather than at EXEC.
         primary = None if self._node.is_leader else self._node.status().leader
         if primary is None:
             return None
@@ -147,8 +148,9 @@ class TransactionHandler:
         client, watched = self._client, self._client.watched
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
-        # The event loop runs EXEC only as part of a batch (see ``exec_request``). Here it can only
-        # ask for the barrier, or leave EXEC to the client's thread.
+        # The event loop executes transactions through ``exec_request``, never here. If keys are
+        # watched, ``_catch_up`` may raise BarrierNeededError, so that the loop catches up with the
+        # log and tries again. Otherwise EXEC goes to the client's thread.
         if client.is_on_loop:
             self._catch_up()
             raise WouldBlockError
@@ -177,11 +179,11 @@ class TransactionHandler:
             self._client.pass_barrier(self._service.proposer.barrier)
 
     def exec_request(self, argv: Argv, caller: TransactionExecutor) -> QueuedTransaction | None:
-        """Return the admitted EXEC as a request for the event loop's batch, or None if it can't
-        join one.
+        """Return the queued transaction as a request for the event loop, or None if it can't run
+        there.
 
-        A transaction can join only if none of its commands can block. This changes nothing, so the
-        client's thread can still run the transaction.
+        The event loop can run a transaction only if none of its commands can block. This method
+        leaves the queue as it is, so the client's thread can still run the transaction instead.
         """
         client, queue = self._client, self._client.queue
         assert queue is not None
@@ -219,7 +221,7 @@ class TransactionHandler:
         request = QueuedTransaction(
             client, queue.store_commands(), exec_argv, partial(self._reply, caller)
         )
-        # Memory or disk may have run out since they were queued.
+        # Memory or disk space may have run out since the commands were queued.
         error = admission.check_queued(client, [*request.commands_with_specs()])
         if error := error or self._service.rewrite_error(request.commands_with_databases()):
             raise ExecAbortError.because_of(error)
@@ -264,15 +266,17 @@ class TransactionHandler:
             return if_lost
         if tuple(kept) == WATCH_FAILED:
             return NULL_ARRAY
-        # The counts differ if this node has refused to queue a command that ran the first time.
+        # The client has sent the transaction again. If this node has refused to queue one of its
+        # commands this time, the stored replies no longer line up with the queue.
         if len(kept) != len(queue.store_commands()):
             return if_lost
         return self._run_queue(queue, map(EncodedReply, kept), caller)
 
     def replay_unexecuted(self, caller: TransactionExecutor) -> Reply:
-        """Return the reply to an EXEC that failed before the client lost its previous connection.
+        """Return the reply to a retried EXEC whose first attempt, on a lost connection, had failed.
 
-        The transaction must not execute now, because later commands may have run already.
+        The transaction must not execute now. Commands that the client pipelined after it may have
+        run already, so it would run out of order.
         """
         was_watching = bool(self._client.watched.versions)
         queue = self._end_transaction()
@@ -297,20 +301,23 @@ class TransactionHandler:
             exec_replies = [self._reply_to(queued, replies, caller) for queued in queue.commands]
         finally:
             client.transition("finish")
-        # CLIENT TRACKING ON takes effect after the reads of the same transaction.
+        # The transaction has turned CLIENT TRACKING on. Its reads ran before that, so their keys
+        # are not tracked. Tell the client to drop everything that it has cached.
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
         if client.session_mode is not None:
-            # If a queued command such as PUBLISH got a temporary error, reply with that error
-            # alone. The client then resumes its batch, which runs the local commands again.
+            # This client retries by itself. If a queued command such as PUBLISH got a temporary
+            # error, make that error the whole reply. The client then retries the transaction, and
+            # only the commands that don't touch the store execute again.
             return next(filter(is_resumable, exec_replies), exec_replies)
         return exec_replies
 
     def _preload_scripts(self, queue: CommandQueue) -> None:
         """Cache the scripts of queued SCRIPT LOAD commands before the transaction runs.
 
-        Commands for the store run before all others, so an EVALSHA would not find its script
-        otherwise.
+        EXEC runs all commands that touch the store, including EVALSHA, before commands such as
+        SCRIPT LOAD. Without this step, an EVALSHA would not find a script loaded earlier in its
+        transaction.
         """
         for queued in queue.commands:
             if not isinstance(queued, KVError) and queued.command.name == "SCRIPT":

@@ -47,8 +47,8 @@ PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
 # At most this many consecutive reads and short local commands share a request with writes. A longer
 # sequence becomes a request of its own.
 READS_BETWEEN_WRITES_MAX: Final = 10
-# At most this many other commands between two scripts share their request. A longer sequence is
-# split off, because the store executes it faster than the script worker does.
+# Ordinary commands between two scripts are sent to the script worker together with those scripts,
+# but only up to this many. More become a separate request, because the store executes them faster.
 COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
 
 _STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
@@ -117,11 +117,12 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
         (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
         "call" if "in_batch" in flags else None,
     )
-    # DBSIZE counts as slow: in a request with scripts, the script worker would have to fetch all
-    # key names for it.
+    # Treat DBSIZE as slow although it has the flag "fast". If it were grouped with scripts, it
+    # would run in the script worker, which would have to fetch all key names to count them.
     is_slow = "fast" not in flags or name == "DBSIZE"
-    # The script worker can't execute SESSION commands. A PUBLISH is excluded because its message
-    # would be sent after the messages of scripts that follow it.
+    # Commands that are grouped with scripts run in the script worker, which can't execute SESSION.
+    # PUBLISH (flag "primary") is not grouped with scripts either, because its message would be sent
+    # after those that later scripts publish.
     excludes_scripts = spec.group == "session" or "primary" in flags
     excludes_scripts |= is_slow and "logged" in flags
     return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
@@ -141,8 +142,9 @@ class _RequestBuilder:
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._next_spec: CommandSpec | KVError = first
         self._count = 0  # The number of items consumed so far.
-        # A full node still takes a few writes from workers that are finishing jobs (the consumer
-        # reserve). Each such write must be counted before the next is admitted, so it runs alone.
+        # A node that is out of memory or disk space still allows a few writes to a client that has
+        # popped a job, so that it can finish the job. Each such write must be counted against that
+        # allowance before the next is checked, so each is a request of its own.
         uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
         self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
         self._size_bytes = 0
@@ -175,7 +177,8 @@ class _RequestBuilder:
                 self._next_spec = self._check(self._client, self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
-            # There is no write or script. Take the reads up to the first local command.
+            # There is no write or script. Take the reads up to the first command that does not
+            # touch the store, such as PING.
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
             # Include trailing reads, which saves them a round trip.
@@ -215,7 +218,8 @@ class _RequestBuilder:
         """Add the next command or transaction to the request. Returns False if the request ends
         here.
 
-        The request also ends before a command if a blocked client may have to be served first.
+        One reason to end is that the command could see an element which an earlier command has
+        pushed for a blocked client. That client must get the element first.
         """
         is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
         if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
@@ -226,8 +230,8 @@ class _RequestBuilder:
         if spec.name == "MULTI":
             return self._consume_transaction()
         if self._count and is_swap(spec, item):
-            # SWAPDB needs a check of the disk space, which only the first command is sure to have
-            # had.
+            # SWAPDB needs its own check for disk space, which may have been skipped for all but the
+            # first command. So end this request, and let SWAPDB begin the next.
             return False
         traits = _grouping_traits_of(spec)
         if (
@@ -277,7 +281,8 @@ class _RequestBuilder:
             traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
-            # Ask for every command, even after a True, because the splitter keeps track of them.
+            # Call this for every command, even once ``is_cut`` is true, because it also records
+            # which keys the commands push to.
             is_cut |= self._split_points.must_split_before(item)
         else:
             return False
@@ -343,9 +348,9 @@ def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
     """Whether reads, writes and scripts of this client may share one request.
 
     They may not if the client is READONLY, gets push messages or has tracking on. They also may not
-    during CLIENT PAUSE, after a migration, or while a member is older than 0.6.0. While the node is
-    full they stay apart too, because each command must be admitted after earlier ones have freed
-    memory.
+    during CLIENT PAUSE, after a migration, or while a member is older than 0.6.0. Nor may they
+    while the node is out of memory or disk space: an earlier command may free the space that a
+    later one needs, so the later one must be checked after the earlier one has run.
     """
     service = client.service
     is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active

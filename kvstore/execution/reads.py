@@ -21,14 +21,17 @@ from raft.requests.pending import PendingRequest
 # log's threshold is below this.
 FAST_GET_S_MAX: Final = 0.001
 LOOKUP_KEYS_MAX: Final = 4096  # The most keys in one bulk lookup, which then takes about 2 ms.
-# A read costs three times its execution, because encoding and sending the reply take about twice as
-# long as the read itself.
+# A read's total processor time is estimated as this multiple of its execution time. Encoding and
+# sending the reply take about twice as long as the read itself.
 READ_COST_FACTOR: Final = 3
 _acl_revision_of: Final = attrgetter("acl_revision")
 
 
 class ReadAgainError(NoPrimaryError):
-    """Nothing was read, but another attempt can follow at once. It never reaches a client."""
+    """An internal signal that a read was not executed, and can be retried at once.
+
+    For example, the store was busy. Clients never see this error.
+    """
 
 
 def execute_reads(
@@ -42,12 +45,14 @@ def execute_reads(
     machine, clock = service.machine, service.clock
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
-        # The previous attempt found a key that this node's clock calls expired. Now a key counts as
-        # gone only if the log has expired it, because only that is permanent.
+        # The previous attempt met a key that had expired by this node's clock, but not by the
+        # timestamps in the log. This time, go by the log alone. Otherwise a later primary with a
+        # slower clock could bring back a key that was reported as gone.
         now_ms = 0
     may_wait = not (is_on_loop or machine.is_loading)
     if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
-        # A stale read needs no primary, so its error must not claim that the cluster is down.
+        # While the store is loading, a linearizable read fails as if there were no primary. A stale
+        # read needs no primary, so it gets LOADING instead.
         loading = LoadingError if barrier is None else NoPrimaryError
         return loading(LOADING_TEXT) if machine.is_loading else ReadAgainError("the store is busy")
     try:
@@ -75,7 +80,7 @@ def execute_reads(
 
 
 def _is_admission_stale(requests: Sequence[Request]) -> bool:
-    """Whether all clients have been paused, or a request's user has changed, since admission."""
+    """Whether CLIENT PAUSE ALL has begun, or a request's ACL user has changed, since the checks."""
     service = requests[0].client.service
     store = service.machine.store
     return service.pause.pauses_all or (
@@ -89,7 +94,8 @@ def _read(
 ) -> bool:
     """Execute and time a request's commands, and stop when ``until_s`` has passed.
 
-    Returns False if the first command found an expired key, and so has no result.
+    Returns False if the first command met a key whose expiry the log has yet to confirm. That
+    command then has no result, and must be retried.
     """
     machine, clock = request.client.service.machine, request.client.service.clock
     results: list[Result] = []
@@ -180,7 +186,8 @@ def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) 
         began_s = now_s
         try:
             yield argv
-        # This also runs if the caller stops after this command because its reply is large.
+        # Use ``finally``, so that the command is also timed if the caller stops iterating here, as
+        # it does after a large reply.
         finally:
             now_s = clock.now_s()
             totals_s[argv[0]] += now_s - began_s

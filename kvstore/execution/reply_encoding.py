@@ -40,8 +40,9 @@ _SMALL: Final = frozenset({SimpleString, int, type(None)})
 # Encoding a large plain-text reply briefly needs several times its size. This lock lets only one
 # thread do that at a time.
 _LARGE_LINE: Final = threading.Lock()
-# The codes of temporary errors and of unknown outcomes. They are recognized by code, because the
-# error of a script that ran at the primary arrives here without its class.
+# The codes of the errors after which a client should reconnect and retry: temporary failures and
+# unknown outcomes. Exception classes can't be used for this, because the error of a script that ran
+# at the primary arrives here with only its code and text.
 _RESUMABLE_CODES: Final = frozenset(
     ("LOADING", "CLUSTERDOWN", "MOVED", "BUSY", "UNKNOWN", "RESUME")
 )
@@ -80,16 +81,16 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
 
 
 def is_resumable(reply: Reply) -> bool:
-    """Whether this is a temporary error, after which a failover client resumes its batch elsewhere."""
+    """Whether this reply is a temporary error, which a client can retry with ONCE RESUME."""
     is_final = isinstance(reply, BadRequestError | MovedAwayError)
     return isinstance(reply, KVError) and reply.resp_code in _RESUMABLE_CODES and not is_final
 
 
 def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
-    """Replace a temporary error with RESUME, and close the connection after it.
+    """Replace a temporary error with the error RESUME, and close the connection after sending it.
 
-    The client then reconnects and sends the rest of its batch again. If the connection stayed open,
-    later commands of the batch would execute before the failed one.
+    RESUME tells the client to reconnect and send its unanswered commands again. If the connection
+    stayed open, the commands pipelined after the failed one would execute before its retry.
     """
     if error.resp_code == BatchExpiredError.resp_code:
         client.close_after_reply()

@@ -36,8 +36,9 @@ _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
-# The placeholder result of a command that the client's thread has yet to run. It counts as a large
-# reply, so that no other thread tries to send it.
+# The placeholder result of a command that has not run yet. Only the client's thread can run the
+# command. So the placeholder poses as a large reply, which the event loop always leaves to that
+# thread.
 NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
 
 
@@ -48,7 +49,9 @@ class ReplyTarget(Protocol):
     """
 
     def send_results(self, request: Request) -> None:
-        """Send the replies. Commands without a result have yet to run: see ``NOT_DONE``."""
+        """Send the request's replies. Any commands without a result go to the client's thread to
+        run.
+        """
 
     def retry_on_client_thread(self, argvs: Sequence[Argv]) -> None:
         """Hand commands that did not run to the client's thread."""
@@ -81,7 +84,8 @@ class Request:
         self.client = client
         self.argvs = argvs
         self.kind = kind
-        # This connection gets the results. It is None if the client's thread waits for them.
+        # The connection to which the event loop passes the results. It is None if the client's
+        # thread runs the request and waits for them.
         self.reply_target = reply_target
         self.database = client.database
         # The revision of the ACL under which the request was admitted.
@@ -99,14 +103,16 @@ class Request:
         # The results of the first commands. Any commands after those have yet to run.
         self.results: Sequence[Result] = ()
         self.error: KVError | None = None  # It is set if the whole request has failed.
-        self.is_fast_path = False  # True if the commands are columnar, and all have succeeded.
+        # True if all commands are plain SETs, or all plain GETs, and they have succeeded in bulk.
+        self.is_fast_path = False
         # The values that fast-path GETs have found. Such a request has no ``results``.
         self.strings: Sequence[bytes | None] = ()
         self.was_monitored = False  # The commands have already been sent to MONITOR clients.
         # Why the last attempt gave no results. Unlike ``error``, this may be followed by a retry.
         self.failure: RaftError | KVError | None = None
         self.ack_before_apply = False  # The writes are answered before they are applied.
-        self.is_local = False  # This node answers it from its own data, even without a primary.
+        # True for a stale read, which this node answers from its own data, even without a primary.
+        self.is_local = False
         self.has_expired_key = False  # The last attempt at this read found an expired key.
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
@@ -120,18 +126,24 @@ class Request:
         return (
             self.kind == "write"
             and type(self) is Request
-            and not self.tags  # A batch session may still refuse the write.
-            # A plain-text reply has the revision, which is known only once the write is applied.
+            # A write with a tag may turn out to be an outdated retry, which is refused when it is
+            # applied.
+            and not self.tags
+            # A plain-text reply includes the write's revision number, which is assigned only when
+            # it is applied.
             and self.client.wire_protocol != "lines"
-            # A tracking client gets the invalidation for its own write with the reply.
+            # With CLIENT TRACKING, the reply must come with the invalidations that applying the
+            # write causes.
             and self.client.cache is None
             and all(map(can_ack_before_apply, self.argvs))
         )
 
     def enveloped_commands(self) -> list[Write]:
-        """Return each command with its envelope, which holds its database and any session tags.
+        """Return each command paired with its envelope: the metadata that goes into the log with
+        it.
 
-        The log and the script worker both expect this form.
+        The envelope holds the database number, and any ids by which the store recognizes a retry.
+        The script worker expects this form too.
         """
         writes = self.client.service.proposer.with_envelopes(self.argvs, self.database)
         return [*map(with_batch_tag, writes, self.tags)] if self.tags else writes
@@ -167,8 +179,10 @@ class Request:
         self.results = [(reply, 0) for reply in replies]
 
     def fail_step(self, step: int, error: KVError) -> None:
-        """Give one step of a script request an error. Nothing took effect, so the others can run
-        again.
+        """Fail one command of a pipeline that was sent to the script worker. ``step`` is its
+        position.
+
+        None of the pipeline's commands has taken effect, so the others are left to run again.
         """
         self.results = [*repeat(NOT_DONE, step), (error, 0)]
 
@@ -208,7 +222,8 @@ class Request:
         """
         if self.kind == "script":
             return ()
-        # Avoid slicing, which would lose the columnar form.
+        # Slice only if some commands have not run. A slice of fast-path SETs or GETs is an ordinary
+        # list, which is slower to process.
         done = self.argvs if len(self.results) == self.size else self.argvs[: len(self.results)]
         if not self.client.touches_keys:
             done = _commands_exempt_from_no_touch(done)
@@ -216,14 +231,15 @@ class Request:
 
 
 class MixedPipeline(Request):
-    """A sequence of commands of different kinds.
+    """Pipelined commands of different kinds, such as SET and GET, that execute as one request.
 
-    Without scripts, the reads go into the log with the writes, and see what they would see alone.
-    Otherwise each write would have to be applied before the next command, and a pipeline of
-    alternating SET and GET would be as slow as no pipeline. With scripts, all commands form one
-    script request. Local commands run when their reply is due.
+    The reads go into the log between the writes, so each sees exactly the writes before it.
+    Otherwise each write would have to be applied before the next read could start, and alternating
+    SET and GET would gain nothing from pipelining. If there are scripts, the script worker executes
+    the reads and writes too. Commands that don't touch the store, such as PING, run when their
+    reply is due.
 
-    If the outcome of the writes is unknown, the reads fail with the same error: a read that ran
+    If the outcome of the writes is unknown, the reads fail with the same error. A read that ran
     afterwards could see a write that follows it in the pipeline.
     """
 
@@ -330,7 +346,7 @@ class TransactionPipeline(Request):
         self.size = sum(member.size for member in members)
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
-        return ()  # Each member has its own tags.
+        return ()  # Each request in ``members`` has its own tags.
 
     def enveloped_commands(self) -> list[Write]:
         return [each for member in self.members for each in member.enveloped_commands()]
@@ -366,7 +382,8 @@ class TransactionPipeline(Request):
             step -= len(member.steps)
 
     def fail_scripts(self, error: KVError) -> None:
-        for member in self.members:  # Members without scripts have yet to run.
+        # Only the parts with scripts fail. The other parts have not run, and still can.
+        for member in self.members:
             if member.kind == "script":
                 member.fail_scripts(error)
 
@@ -402,7 +419,11 @@ class Transaction(Request):
     def __init__(
         self, client: Client, queued: Sequence[QueuedCommand], watched: Watched, exec_argv: Argv
     ) -> None:
-        """``exec_argv`` is the EXEC as the client sent it. In a batch session, it carries the tag."""
+        """Build the request from the queued commands.
+
+        ``exec_argv`` is the EXEC as it was received. For a client that retries by itself, it
+        carries the tag by which the store recognizes a retry of the transaction.
+        """
         self._exec_argv = exec_argv
         is_kept = client.session_mode is not None and precedes_write(exec_argv)
         kind: RequestKind = "write" if is_kept else "read"
@@ -424,8 +445,8 @@ class Transaction(Request):
 
     def enveloped_commands(self) -> list[Write]:
         writes = [each.write for each in self.queued]
-        # In a script request, the transaction is one step, and a step's tag goes on its first
-        # command.
+        # The script worker executes the transaction as one atomic unit, and expects the unit's tag
+        # (the id that identifies a retry) on its first command.
         if self.tags and writes:
             writes[0] = with_batch_tag(writes[0], self.tags[0])
         return writes
@@ -464,7 +485,8 @@ class Transaction(Request):
         self._set_exec_reply(None if replies is None else [*replies], 0)
 
     def fail_step(self, step: int, error: KVError) -> None:
-        # Compare codes: an error from the primary has lost its class.
+        # Compare the code and not the class, because an error that comes from the primary arrives
+        # with only its code and text.
         is_oom = error.resp_code == OutOfMemoryError.resp_code
         self.error = ExecAbortError.because_of(error) if is_oom else error
 
@@ -498,7 +520,8 @@ class PipelinedTransaction(Transaction):
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
-        # Not ``argvs``, which lacks the SESSION wrappers that prevent duplicate execution.
+        # A retry must use these commands and not ``argvs``. There the prefix SESSION is stripped,
+        # which keeps a command from executing twice.
         return self._sent_argvs
 
     def failed_commands(self) -> Sequence[Argv]:
@@ -583,8 +606,9 @@ class Watch(Request):
                 assert isinstance(version, int)
                 machine.watch_locked(watched, self.database, key, version)
             reply = OK
-            # A failover client gets the versions, so that it can tell at another node whether the
-            # keys have changed.
+            # A client that fails over by itself also gets the keys' versions. After a failover it
+            # repeats the WATCH at another node, and compares the versions to see whether the keys
+            # have changed.
             if self.client.session_mode is not None:
                 reply = SimpleString("OK " + ",".join(map(str, versions)))
             self.results = [(reply, 0)]
@@ -604,6 +628,6 @@ def _rewrite_get_as_gets(argv: Argv) -> Argv:
 
 
 def _next_result(replies: Iterator[Reply]) -> Result:
-    """Return the next reply as a result, or NOT_DONE if the script request ended early."""
+    """Return the script worker's next reply as a result, or NOT_DONE if it has no more replies."""
     reply = next(replies, NOT_DONE)
     return NOT_DONE if reply is NOT_DONE else (reply, 0)

@@ -23,19 +23,21 @@ from kvstore.protocol.replies import Argv
 
 # The fixed cost of a command: to parse, admit, log, count and answer it.
 COMMAND_S: Final = 45e-6
-SIMPLE_COMMAND_S: Final = 12e-6  # The fixed cost of a command that skips admission.
+# The fixed cost of a command that can skip the admission checks (see ``Shortcut``).
+SIMPLE_COMMAND_S: Final = 12e-6
 COLUMNAR_COMMAND_S: Final = 5e-6  # The whole cost of a SET or GET on the fast path.
 ARGUMENT_S: Final = 1e-6
 BYTE_S: Final = 2e-9
 # The time that is assumed for a script without a measurement. A secondary does not run scripts that
 # write, so it never learns their time.
 UNMEASURED_SCRIPT_S: Final = 500e-6
-# Only this share of a script's time counts. Scripts run in the worker process, where they delay
-# only writes and other scripts. Also, each batch of scripts costs as much as several commits, so
-# small batches would waste most of their time.
+# Only this fraction of a script's time counts toward its cost, for two reasons. Scripts run in a
+# separate process, so they don't delay reads. And a lower cost lets more scripts be sent to that
+# process at once, which matters because each hand-over costs as much as several commits.
 SCRIPT_WEIGHT: Final = 0.4
-# A request up to this cost does not wait in the fair queue. A single write or script has the higher
-# limit, because its estimate may come from other clients' more expensive calls.
+# A request that costs at most SHORT_S runs at once, without waiting for other clients' requests.
+# For a single write or script the limit is SHORT_WRITE_S. It is higher because that estimate is a
+# mean over all clients, which other clients' expensive calls may have inflated.
 SHORT_S: Final = 0.0003
 SHORT_WRITE_S: Final = 0.002
 # An input of at most this size is cheap to parse whatever it holds, so it needs no estimate.
@@ -68,7 +70,8 @@ def first_quantum(
     """Return how many of these commands go into the client's next request, and their estimated
     time.
 
-    The request ends when it has reached the fair queue's quantum, or before an invalid command.
+    A request gets a few milliseconds of work (the *quantum*), so that a long pipeline can't hold up
+    other clients. It also ends before an invalid command.
     """
     quantum_s = client.service.fair_queue.quantum_for(client.flow) if len(commands) > 1 else 0.0
     mean_s = client.service.machine.slow_log.command_times.means_s.get

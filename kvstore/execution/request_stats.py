@@ -220,15 +220,16 @@ def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
 def _count_results(request: Request, names: list[str]) -> None:
     """Append the name of each successful command to ``names``, and count the failed ones directly."""
     commands, results = request.argvs, request.results
-    # Commands without a result are recorded later.
+    # ``zip`` skips the commands that have no result yet. They are counted when they have run.
     for argv, result in zip(commands, results):  # noqa: B905  # ``strict`` costs as much as a command
         reply = result[0]
         is_success = type(reply) in _SUCCESS_TYPES
         if type(reply) is EncodedReply:
             is_success = not reply.data.startswith(b"-")
         if is_success:
-            # Most commands count under the name in their spec. Subcommands do not, and neither does
-            # SESSION, which has no keys and counts as the command that it wraps.
+            # For speed, take the name from the spec if the command has keys and no subcommands.
+            # That excludes SESSION, which must be counted under the name of the command that it
+            # wraps.
             if type(argv) is Command and argv.keys and not argv.spec.subcommands:
                 names.append(argv.spec.name)
             else:

@@ -41,7 +41,8 @@ class ReplyLostError(KVError):
     resp_code = "REPLYLOST"
 
 
-# Clients tell the next two errors apart by the words "was executed once".
+# Client libraries tell _EXECUTED from _UNKNOWN by the words "was executed once", so keep those
+# words.
 _EXECUTED: Final = "the request was executed once, but its reply was not kept"
 _UNKNOWN: Final = "the reply was not kept: the request took effect once or not at all"
 _NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
@@ -63,8 +64,9 @@ class Replay:
 
     @classmethod
     def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
-        """Fence off the earlier attempts at a batch, and return how far they got.
+        """Stop the earlier attempts at a client's batch of commands, and return how far they got.
 
+        This commits a FENCE entry, after which the store refuses the commands of those attempts.
         Raises KVError or RaftError.
         """
         service = client.service
@@ -106,8 +108,8 @@ class Replay:
                 yield encode(client, [], reply)
             else:
                 yield from execute([item])
-                # The new WATCH can't know what has changed since the first attempt, so its EXEC
-                # must fail.
+                # This WATCH first ran on the lost connection. Repeating it can't detect changes
+                # made in between, so make the next EXEC fail as if a watched key had changed.
                 if name == b"WATCH":
                     client.fail_watch()
 
@@ -118,10 +120,11 @@ class Replay:
         read: Argv,
         execute: Callable[[Sequence[ParsedRequest]], Iterator[Encoded]],
     ) -> Sequence[Encoded]:
-        """Execute a read again, because its first reply was too large to store.
+        """Execute a retried read again, because its original reply was too large to store.
 
-        The new reply is valid only if the keys still have the versions that they had then. The
-        versions are compared after the read, which proves that they also held during it.
+        The new reply is used only if the keys still have the versions that they had at the original
+        read. Otherwise the client gets REPLYLOST. The versions are compared after the new read,
+        which proves that the keys were unchanged during it too.
         """
         service, reply = client.service, [*execute([[*read]])]
         now_ms = service.node.cluster_clock.now_ms()
@@ -141,8 +144,8 @@ class Replay:
         spec = admission.check_request(client, item)
         is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
         if is_ack and (self._replies is None or position in self._replies):
-            # Ignore the stored reply and ask the store, because the popped element may have been
-            # requeued since.
+            # ONCE ACK answers whether the client may use its popped element. Ask the store instead
+            # of repeating the stored reply, because the element may have been put back since.
             with client.service.machine.lock:
                 batches = client.service.store.sessions.batches
                 return int(batches.is_pop_settled(int(item[2]), int(item[3])))
@@ -156,8 +159,8 @@ class Replay:
         if isinstance(spec, KVError):
             return spec
         if may_block(spec, item):
-            # A blocking pop without a stored reply got no element. The result of a blocking XREAD
-            # is never in the log, so it is unknown.
+            # A blocking pop that takes an element always stores its reply, so this one got nothing.
+            # A blocking XREAD (flag "logged") never stores its reply, so its result is unknown.
             return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
 

@@ -41,12 +41,14 @@ from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftE
 
 PRIMARY_WAIT_S: Final = 1.5
 STALE_ADMISSION_RETRY_S: Final = 0.02
-# A request fails for good after this many ACL changes have each made the store refuse it. The limit
-# is needed because every attempt can add the whole request to the log again.
+# The store refuses a request if the ACL has changed since the request was checked, and the request
+# is then retried. After this many ACL changes it fails for good, because every retry can add the
+# whole request to the log again.
 USER_CHANGES_MAX: Final = 16
 PAUSE_POLL_S: Final = 5.0  # How often to check that a paused client is still connected.
-# The most arguments of a blocking command. The event loop handles each of its keys and must not
-# stall: with a million keys, a primary would be presumed dead.
+# The most arguments that a blocking command may have. The event loop processes all of its keys in
+# one go. With a million keys, the loop would stall for so long that other nodes took this one for
+# dead.
 BLOCKING_ARGS_MAX: Final = 10_000
 
 
@@ -72,16 +74,20 @@ class RequestRunner:
         self._service = client.service
         self._node = client.service.node
         self._machine = client.service.machine
-        self._held_until_s: float | None = None  # The deadline for a primary to appear.
+        # The time at which the current pipeline stops waiting for a primary. None until it has to
+        # wait.
+        self._held_until_s: float | None = None
         # The error of a command in this pipeline that timed out. Later commands get it too.
         self._refusal: KVError | None = None
         # True if the next commands continue a pipeline whose first request ran on the event loop.
         self._is_mid_pipeline = False
 
     def reset_pipeline_timeout(self) -> None:
-        """Give a new pipeline its own time to wait for a primary, and forget the last one's error.
+        """Start a new pipeline: reset the time limit for finding a primary, and forget the last
+        refusal.
 
-        A closing client's last commands count as one pipeline, even if they arrive separately.
+        On a closing connection, a refusal is kept. All remaining commands then fail too, so that
+        none executes ahead of the refused one.
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
@@ -96,9 +102,10 @@ class RequestRunner:
 
     @contextmanager
     def turn(self, request: Request) -> Iterator[None]:
-        """Wait until the fair queue lets the request run, and hold its turn for the ``with`` block.
+        """Wait until it is this client's turn to use the processor, then run the ``with`` block.
 
-        The block must not wait for the client, because other clients are waiting for the turn.
+        ``FairQueue`` lets only a few expensive requests run at a time. So the block must not wait
+        for the client to send or read, or it would hold up other clients.
         """
         client, queue = self._client, self._service.fair_queue
         if not is_short(request) or request.has_long_read:
@@ -135,7 +142,8 @@ class RequestRunner:
                 error = None
             else:
                 break
-        # Only the first command, which found the expired key, fails. The others can still run.
+        # The first read met an expired key, and the retry that had to confirm the expiry has
+        # failed. Only that read gets the error. The commands after it can still run.
         if error is not None and request.has_expired_key:
             request.set_results([(error, 0)])
         elif error is not None:
@@ -146,7 +154,10 @@ class RequestRunner:
                 request_stats.record_completion(self._service, [request], began_s, last_index)
 
     def _prepare(self, request: Request) -> KVError | None:
-        """Do the slow work that follows admission. Returns the error, if any."""
+        """Make the last checks before a request runs, and decide whether it is a stale read.
+
+        This may wait for the node to catch up with the log. Returns the error, if any.
+        """
         if request.kind == "write" and isinstance(request, Transaction):
             return self.cluster_level_error(USERS_LEVEL)
         if request.kind == "wait":
@@ -164,8 +175,8 @@ class RequestRunner:
     def _attempt(self, request: Request) -> None:
         """Make one attempt at the request, and raise its failure if it has one.
 
-        The traceback refers to this frame. No variable here may refer to the failure, or the two
-        would form a reference cycle.
+        The failure's traceback will refer to this call's frame. So the failure must not stay
+        reachable from a local variable, or the two would form a reference cycle.
         """
         self._run_steps(request)
         if request.failure is not None:
@@ -175,7 +186,9 @@ class RequestRunner:
                 request.failure = None
 
     def _run_steps(self, request: Request) -> None:
-        """Run all steps of an attempt on this thread."""
+        """Make one attempt at the request, and block until it ends. Its callbacks run on this
+        thread.
+        """
         client, blocked_clients = self._client, self._service.blocked_clients
         steps: SimpleQueue[Callable[[], None]] = SimpleQueue()
         done: list[object] = []
@@ -212,7 +225,8 @@ class RequestRunner:
             return error
         error = admission.recheck_permissions(client, request.commands_with_specs())
         if request.acl_revision == client.acl_revision:
-            # This node has not applied the change yet, or its clock is behind. Give it a moment.
+            # This node can't see the reason for the refusal: it has not applied the ACL change or
+            # the pause yet, or its clock is behind. An immediate retry would be refused again.
             time.sleep(STALE_ADMISSION_RETRY_S)
         request.acl_revision = client.acl_revision
         return error
@@ -271,7 +285,8 @@ class RequestRunner:
         while True:
             has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
             if has_waited and needs_primary and not self._node.has_leader:
-                # Refuse without an attempt, which might wait for a primary just as long again.
+                # This pipeline has already waited its full time for a primary. Refuse without an
+                # attempt, because the attempt itself could wait that long again.
                 self._refusal = NoPrimaryError()
             if needs_primary and self._refusal is not None:
                 return self._refusal
@@ -296,17 +311,21 @@ class RequestRunner:
         """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
         self._client.require_thread()
         if isinstance(error, AskAgainError):
-            return True  # The attempt has already waited, and there is a primary now.
+            # Raft has held the request until a primary appeared, so retry at once.
+            return True
         if self._node.stall_reason:
-            return False  # Only this node is stalled, so the client should try another.
+            # There is a primary, but this node can't keep up with it. The client should use another
+            # node.
+            return False
         if self._held_until_s is None:
             self._held_until_s = self._service.clock.now_s() + PRIMARY_WAIT_S
         left_s = self._held_until_s - self._service.clock.now_s()
         if left_s <= 0:
             return False
         if self._node.wait_for_leader(left_s) is None:
-            # This node may have been elected, and be waiting for the previous primary's lease to
-            # end. Try again in that case, because some commands need not wait for the lease.
+            # No primary is serving yet. But this node may have been elected, and only be waiting
+            # for the previous primary's lease to end. Retry in that case, because some commands can
+            # run before then.
             has_leases = self._service.settings.read_mode == "lease"
             return has_leases and self._node.is_leader and not self._node.internal.is_stopping
         time.sleep(min(0.01, left_s))
@@ -325,7 +344,8 @@ class RequestRunner:
         if self._machine.store.cluster_level.level >= needed:
             return None
         self._client.require_thread()
-        # A node that has just started may not have applied the level yet.
+        # The level is raised by a log entry, which a node that has just started may not have
+        # applied yet.
         if error := self.run_with_retry(self._service.proposer.catch_up):
             return error
         level = self._machine.store.cluster_level.level

@@ -40,7 +40,7 @@ class Route(Enum):
 
     # Only ``SET key value``, or only ``GET key``. They skip admission, and are executed in bulk.
     FAST_PATH = auto()
-    # Other writes, or brief reads, that skip admission.
+    # Other writes, and brief reads, that can skip the admission checks because none could fail now.
     SIMPLE = auto()
     # Any other request for the store that is quick enough for the event loop, after full admission.
     ADMITTED = auto()
@@ -77,8 +77,10 @@ def choose_route(
     client = connection.client
     client.refresh_user()
 
-    # The last requests of a closing client run in order on its thread, and a paused client waits
-    # there. CLIENT TRACKING NOLOOP needs the client's writes in log entries of their own.
+    # Three kinds of client can't share a batch with others. A closing client's last requests must
+    # run in order, on its thread. During CLIENT PAUSE, a client may have to wait, which also needs
+    # its thread. And CLIENT TRACKING NOLOOP needs separate log entries, to recognize the client's
+    # own writes.
     may_batch = (
         client.state is OPEN
         and not client.service.pause.is_active
@@ -116,9 +118,11 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
     if len(commands.keys) > REQUEST_COMMANDS_MAX or not shortcut.is_open_for_kind(kind):
         return None
     if client.is_readonly and kind == "read" and client.allows_stale_reads:
-        return None  # A batch of reads always waits for a read barrier.
+        # This client allows stale reads, but the event loop executes only linearizable ones.
+        return None
     if client.database and kind == "write":
-        # Columnar SETs go into the log as they arrived, which leaves no room for a database number.
+        # Fast-path SETs are copied into the log as raw bytes, in a format that implies database 0.
+        # For any other database, convert them to ordinary commands.
         commands = parse_commands([*commands])
     return Request(client, commands, kind, connection)
 
@@ -126,17 +130,19 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
 def _take_simple(
     connection: Connection, received: Sequence[list[bytes]], shortcut: Shortcut
 ) -> Request | None:
-    """Take one fair-queue quantum of commands from ``connection.items``, if they are all simple.
+    """Take a request from ``connection.items``, if all its commands can skip the admission checks.
 
-    Commands that were just ``received`` came from a single recv, so they are complete and small.
+    The request holds at most a few milliseconds of work. If the commands were just ``received``,
+    they came from a single recv, so their size needs no check.
     """
-    items: list[Any] = connection.items  # Those that are simple are ``Command`` objects.
+    items: list[Any] = connection.items  # ``Any``, because an item may also be an error.
     kind: Any = simple_request_kind(items[:1])
     if not (kind and shortcut.is_open_for_kind(kind)):
         return None
     client = connection.client
     if client.is_readonly and kind == "read" and client.allows_stale_reads:
-        return None  # A batch of reads always waits for a read barrier.
+        # This client allows stale reads, but the event loop executes only linearizable ones.
+        return None
     if client.wire_protocol == "lines" and not client.service.node.is_leader:
         return None  # A plain-text client must be redirected to the primary.
     if not received and connection.has_partial_request:
@@ -146,16 +152,18 @@ def _take_simple(
     size_bytes = 0 if received else queued_commands_size_bound(commands)
     if size_bytes > STEP_ITEM_BYTES_MAX:
         return None
+    # A read that precedes a write in the client's batch must go through the log, so that its reply
+    # is stored for a retry. Only the full admission arranges that.
     if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
-        return (
-            None  # Admission sends this read through the log, so that the session keeps its reply.
-        )
+        return None
     if count > 1 and not simple_request_kind(commands):
         return None
     if count > 1 and kind == "write" and client.service.blocked_clients.count:
         pipeline = client.service.blocked_clients.pipeline_splitter(client.database)
         if any(map(pipeline.must_split_before, commands)):
-            return None  # Blocked clients must be served between these commands.
+            # One command pushes an element for a blocked client, which must get it before the next
+            # command runs.
+            return None
     request = Request(client, commands, kind, connection)
     request.cost_s, request.size_bytes = cost_s + BYTE_S * size_bytes, size_bytes
     connection.items = items[count:]
@@ -221,7 +229,8 @@ def _fits_in_batch(request: Request) -> bool:
             return False
     match request.kind:
         case "wait":
-            # A client with tracking on may get invalidations while it is blocked.
+            # A client with tracking on must get its invalidations even while it is blocked, so it
+            # needs its thread.
             is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
             return is_short and client.wire_protocol == "resp" and client.cache is None
         case "script":
@@ -242,13 +251,15 @@ def _can_answer_at_once(connection: Connection) -> bool:
     """
     client, first = connection.client, connection.items[0]
     if client.output_buffer is not None or client.cache is not None:
-        return False  # The client's replies must stay in order with its push messages.
+        # This client may get push messages. Only its thread keeps replies in order with those.
+        return False
     if client.state is not OPEN or connection.has_partial_request:
         return False
     if client.service.pause.is_active and is_paused(client, first):
         return False
     if client.queue is not None or type(first) is not Command or first.spec.runs_on_loop(first):
         return True
-    # Rejecting a command never blocks, whatever the command is.
+    # The command itself needs the client's thread. But if it is rejected, the event loop can send
+    # the error.
     spec = admit(client, first)
     return isinstance(spec, KVError) or spec.runs_on_loop(first)

@@ -39,12 +39,12 @@ def refuse_if_abandoned(request: Request) -> bool:
 
 
 def is_abandoned_handshake(sock: socket.socket, unanswered: Sequence[ParsedRequest]) -> bool:
-    """Whether the client has timed out, and its unanswered commands are only a handshake."""
+    """Whether the client has timed out, leaving only setup commands such as HELLO unanswered."""
     return bool(unanswered) and all(map(_is_handshake, unanswered)) and has_timed_out(sock)
 
 
 def has_sent_only_a_handshake(sock: socket.socket) -> bool:
-    """Whether a client that left before it was accepted has sent nothing but a handshake.
+    """Whether a client that left before it was accepted sent only setup commands, such as HELLO.
 
     This only peeks at the socket, so the data can still be read afterwards.
     """
