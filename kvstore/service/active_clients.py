@@ -26,12 +26,12 @@ class ClientGroup(NamedTuple):
     host: str
     name: bytes
     user: str
-    # True if the client's last command only observed the cluster, as STATUS does.
+    # True if the client's last command was one that monitoring tools poll, such as STATUS.
     is_tool: bool
 
 
 class IndexedClient(Protocol):
-    """What the index needs of a client."""
+    """The fields of a client that ``ActiveClients`` reads."""
 
     @property
     def group(self) -> ClientGroup: ...
@@ -45,7 +45,8 @@ class ActiveClients:
     def __init__(self, clients: Mapping[int, IndexedClient]) -> None:
         """``clients`` has the connected clients by id, and is kept up to date by its owner."""
         self._clients = clients
-        # The ids of the active clients, and of those that have just left.
+        # The ids of the clients that the next periodic check must visit: those with recent
+        # activity, and those that have just disconnected.
         self._ids: set[int] = set()
         # ``mark(client_id)`` marks a client as active. Every request calls it, so it is the set's
         # own method rather than a wrapper.

@@ -21,10 +21,14 @@ OnPassed = Callable[[RaftError | None], None]
 
 
 class Barrier(NamedTuple):
-    """One kind of barrier. All commands that ask for it before it starts can share one wait."""
+    """A way to wait until this node has applied the writes that a client may have seen elsewhere.
+
+    All commands that ask for the same barrier before it starts can share one wait.
+    """
 
     start: Callable[[OnPassed], None]  # Any thread may call it, and it does not block.
-    timeout_s: float = math.inf  # After this time, the command runs anyway.
+    # After this long, the waiting command runs even though the node has not caught up.
+    timeout_s: float = math.inf
 
     def wait(self, clock: Clock) -> None:
         """Start the barrier, and block until it is passed. Raises a RaftError."""

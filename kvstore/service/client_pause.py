@@ -27,8 +27,8 @@ class ClientPause:
         # Whether any pause may be in effect. Requests read it without the lock, so they pay almost
         # nothing when there is no pause.
         self.is_active = False
-        # A pause that was announced by a message. Clusters below PAUSE_LEVEL can't put one in the
-        # log.
+        # A CLIENT PAUSE that is kept only in this node's memory. It is used while some members run
+        # a version too old to store pauses in the log (below PAUSE_LEVEL).
         self._unreplicated = Pause()
         self._changed = threading.Condition()  # It is notified when a pause may have ended.
         machine.local.system_key_hooks.add(self.wake, PAUSE_KEY, MIGRATION_KEY)
@@ -67,11 +67,12 @@ class ClientPause:
     def wait_if_paused(
         self, *, writes: bool, wait_s: float, gives_up: Callable[[], bool] = lambda: False
     ) -> bool:
-        """Return whether a pause holds a write, or a read. If it does, first wait for up to
-        ``wait_s``.
+        """Return whether writes (or reads, if ``writes`` is False) are paused at the time of the
+        call.
 
-        There is no wait if ``gives_up()`` is true. Code that makes it true must call ``wake``
-        afterwards.
+        If they are, this waits for up to ``wait_s`` before it returns True, so call it in a loop.
+        It does not wait if ``gives_up()`` is true. Code that makes ``gives_up()`` true must then
+        call ``wake``.
         """
         with self._changed:
             self.is_active = self._left_ms(writes=True) > 0

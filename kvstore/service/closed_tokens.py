@@ -11,7 +11,8 @@ import threading
 from collections import OrderedDict
 from typing import Final
 
-# One CLIENT KILL may close all clients, so this is twice the default of --max-clients.
+# How many closed connections are remembered. One CLIENT KILL may close all clients at once, so this
+# is well above the default of --max-clients.
 TOKENS_MAX: Final = 20_000
 
 

@@ -58,7 +58,8 @@ class HealthReport(NamedTuple):
     def failures_tolerated(self) -> int:
         """How many more voters may fail before the cluster loses its majority.
 
-        The primary's report counts too, because only the primary knows which voters keep up.
+        This is the lower of this node's estimate and the primary's, because only the primary knows
+        which voters keep up with the log.
         """
         views = self.status, self._primary_report or self.status
         return min(each.failures_tolerated for each in views)
@@ -84,7 +85,9 @@ class HealthReport(NamedTuple):
             name for each in problems if each.code == Code.LINK_CUT for name in each.nodes
         }
         well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
-        # Raft's own count lags, because it takes some seconds to give up on a silent member.
+        # Raft takes some seconds to count a silent member as failed. So also compute how many more
+        # failures the cluster can survive from the voters that look healthy now, and show the lower
+        # number.
         tolerated = min(self.failures_tolerated, max(0, well - status.voters // 2 - 1))
         tolerance = tolerance_text(well, status.voters, tolerated)
         state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
@@ -147,8 +150,9 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
 def _backup_age(service: Service) -> BackupAge | None:
     """Return the age of the newest backup, or None unless this node is the one that makes backups.
 
-    Without a shared directory, no other node knows that age. Whether this node has the duty is
-    taken from the health check and not from the thread ``backups``, because that thread may hang.
+    Other nodes may not see the backup directory, so they can't report the age. The periodic health
+    check decides whether this node is responsible. The thread ``backups`` is not asked, because an
+    overdue backup must be reported even if that thread hangs.
     """
     state, since_s = service.backup_state, service.health.backup_duty_since_s
     if state is None or since_s is None:

@@ -51,8 +51,8 @@ SESSION_ID_MAX: Final = 2**53 - 1
 # The longest wait of ``try_catch_up``. It is short because client libraries send AUTH and CONFIG
 # GET on every connect, and those must not wait for a dead primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
-# The most expired keys that one batch deletes. One such batch for each run of the cron keeps up
-# with the fastest writers.
+# The most expired keys that are deleted in one round of proposals. One such round for each run of
+# the cron deletes keys as fast as clients can create them.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
 # The most keys from a backlog of expired keys that one batch deletes. While clients keep the node
 # busy, this is scaled down to the share of time that background work gets.
@@ -60,11 +60,14 @@ EXPIRY_BACKLOG_KEYS_MAX: Final = 800
 # How often a change of a system key is tried if concurrent changes keep winning. Up to this many
 # clients can change the key at once, and all succeed.
 CONFLICTS_MAX: Final = 1000
-# While a client's thread runs a command's handler, this holds a function that raises KVError if the
-# command would no longer be admitted. A lagging node may have admitted it under old permissions.
+# A node that lags behind the log may have permitted a command under an outdated ACL. So a handler
+# calls the function in this variable after catching up. It raises KVError if the command is no
+# longer allowed. The variable is set only while a client's thread runs a handler.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
 
-# A write is "in doubt" from the end of its term until a later term has committed an entry.
+# The fate of a write that was acknowledged before its commit. It is "in doubt" if its term has
+# ended and no later term has committed an entry yet, because the new leader may still keep or drop
+# it.
 WriteOutcome = Literal["replicating", "committed", "in doubt", "lost"]
 
 
@@ -77,7 +80,9 @@ class CommittedTerms:
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
-        self._lock = threading.Lock()  # It is held during a refresh, so that no index is lowered.
+        # Held during ``refresh``, so that a slower thread can't overwrite a newer index with an
+        # older one.
+        self._lock = threading.Lock()
         self._last_index: dict[int, int] = {}  # The keys are terms.
 
     def add(self, term: int) -> None:
@@ -131,20 +136,23 @@ class Proposer:
         self._pause = pause
         self._statistics = statistics
         node.internal.pause_cron_if(self._may_pause_cron)
-        # The term, and the number of TTLs that had been set, when the last batch of expiry was
-        # built.
+        # The term, and the running count of TTLs set, when expired keys were last proposed for
+        # deletion. The count's growth since then shows how fast clients create keys that will
+        # expire.
         self._ttls_seen = (-1, 0)
         # The term and the start time of the last ``try_catch_up`` that succeeded.
         self._confirmed = (-1, 0.0)
         self._forward_to_leader = forward_to_leader
-        # The barriers behind ``catch_up`` and ``try_catch_up``.
+        # The waits of ``catch_up`` and ``try_catch_up``, in a form that the event loop can run
+        # without blocking.
         self.barrier = Barrier(self._catch_up_later)
         self.brief_barrier = Barrier(self._try_catch_up_later, CATCH_UP_TIMEOUT_S)
 
     @staticmethod
     def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
-        """Pair each admitted command with its envelope, which holds its database and any session
-        tag.
+        """Pair each command with its envelope: the metadata that goes into the log with it.
+
+        The envelope holds the database number, and any session ids by which a retry is recognized.
         """
         envelope = IN_DATABASE[database]
         writes: list[Write] = []
@@ -206,15 +214,17 @@ class Proposer:
     ) -> PendingRequest:
         """Propose this node's own writes, and wait until they are applied. Raises a RaftError.
 
-        Like clients' writes, they wait while a script runs. Otherwise they could conflict with that
-        script, and make it start again, for ever.
+        Like clients' writes, they are held back while a Lua script runs. A script must start over
+        if the data that it has read changes, so a steady flow of writes could keep it from ever
+        finishing.
         """
 
         def begin(on_done: Callable[[PendingRequest], None]) -> None:
             def submit() -> None:
                 try:
                     self.propose_later(writes, on_done, forward_to_leader=forward_to_leader)
-                # This may run later on the thread that ends the scripts, so pass the error to the
+                # If the proposal was held back for a script, this runs later on another thread. An
+                # exception would not reach the caller from there, so pass the error to the
                 # callback.
                 except RaftError as error:
                     refused = PendingRequest(0, 0.0, on_done)
@@ -227,11 +237,11 @@ class Proposer:
         return wait_for(begin)
 
     def _admitted_index(self, acl_revision: int) -> int:
-        """Return a log index up to which the ACL was still at ``acl_revision``.
+        """Return a log index at which the ACL was still at version ``acl_revision``.
 
-        Below ACL_REVISION_LEVEL, entries can't carry the revision. The primary then uses this index
-        to reject writes that were admitted before a change. Raises OutdatedError if the ACL has
-        already changed.
+        This is for clusters with older members (below ACL_REVISION_LEVEL), whose entries can't
+        carry that version. The primary gets the index instead, and rejects the writes if the ACL
+        has changed after it. Raises OutdatedError if this node already knows of a change.
         """
         store = self._machine.store
         # Read the index first. If the ACL is unchanged afterwards, it was unchanged at that index
@@ -259,7 +269,8 @@ class Proposer:
     ) -> list[bytes]:
         store = self._machine.store
         level = store.cluster_level.level
-        # At level 1, a session's id is its log position, so remove the id from SESSION OPEN.
+        # Version 0.1.0 (cluster level 1) derives a session's id from its position in the log, and
+        # expects no id in SESSION OPEN. So remove the id.
         if level == 1:
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         if level < ENTRY_USER_LEVEL:
@@ -337,7 +348,10 @@ class Proposer:
         return reply
 
     def catch_up(self, forward_to_leader: bool | None = None) -> None:
-        """Wait until everything that any client could have seen is applied here. Raises a RaftError."""
+        """Wait until this node has applied every write that a client may have seen at any node.
+
+        Raises a RaftError if that fails.
+        """
         start = partial(self._catch_up_later, forward_to_leader=forward_to_leader)
         Barrier(start).wait(self._node.clock)
 
@@ -348,7 +362,8 @@ class Proposer:
         """
         self.catch_up(forward_to_leader)
         if recheck := RECHECK_ADMISSION.get():
-            # Check only once. Otherwise a command that changes the ACL could stop itself halfway.
+            # Check the permissions only once for each command. Otherwise an ACL command that makes
+            # several changes could revoke its own permission, and stop halfway.
             RECHECK_ADMISSION.set(None)
             recheck()
 
@@ -385,10 +400,11 @@ class Proposer:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether this node is the primary and a majority has just confirmed that.
+        """Whether this node is certain to have all committed writes, so that it need not catch up.
 
-        ``try_catch_up`` is then unnecessary, because no other node can be elected within
-        CATCH_UP_TIMEOUT_S of the confirmation, unless this one hands over.
+        That holds if it is the primary, has applied all that it has committed, and a majority has
+        confirmed its leadership within the last CATCH_UP_TIMEOUT_S. No other node can be elected so
+        soon, unless this one transfers the leadership.
         """
         node, (term, confirmed_s) = self._node, self._confirmed
         is_recent = term == node.term and node.clock.now_s() < confirmed_s + CATCH_UP_TIMEOUT_S
@@ -398,10 +414,12 @@ class Proposer:
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield batches of the periodic log entries that are due, such as expiry and eviction.
 
-        The caller takes the next batch once the previous one is applied. Keys that expire meanwhile
-        wait for the next call, which keeps the number of entries low. If clients are active, the
-        rest of a backlog waits too. ``due_master`` returns the node to advertise as the master, if
-        that has to change.
+        The caller takes the next batch once the previous one is applied. Keys that expire during
+        this call don't prolong it, which keeps the number of entries low. The call also ends early
+        if clients are active, unless memory is over its limit.
+
+        ``due_master`` returns the node that Sentinel and Cluster replies should name as the master
+        from now on, or None if that need not change.
         """
         began_ms = self._node.cluster_clock.now_ms()
         has_more = True
@@ -433,16 +451,15 @@ class Proposer:
 
     @property
     def _client_activity(self) -> tuple[int, int]:
-        """A value that changes with each command at this node, and each write that another
-        forwards.
-        """
+        """Counters that change with each command here, and each write that a secondary forwards."""
         return self._statistics.commands_count, self._node.internal.forwarded_bytes
 
     def _take_purge_allowance(self) -> int:
         """Return how many expired keys the next batch may delete. The caller holds the store lock.
 
-        The allowance for a backlog shrinks while clients are busy. Each TTL that was set since the
-        last batch adds two keys to it, so that writers can't outrun expiry.
+        There is a base amount, which shrinks while clients keep the node busy. Two more keys are
+        allowed for each TTL set since the last batch, so that keys are deleted faster than clients
+        create them.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
@@ -475,5 +492,6 @@ def as_logged(argv: Argv) -> Argv:
         return argv if logged is inner else [*argv[:SESSION_PREFIX_ARGS], *logged]
     if len(argv) != 2:
         return argv
-    # The id is random, so that other clusters and restored copies never reuse it.
+    # The session's id is random, so that it is not issued again by another cluster, or by this one
+    # after a restore from a backup.
     return [*_OPEN, b"%d" % (1 + secrets.randbelow(SESSION_ID_MAX))]

@@ -14,7 +14,8 @@ from kvstore.protocol.arguments import printable
 from kvstore.settings.noop_redis_settings import SETTABLE
 from raft.util.clock import Clock
 
-# INFO waits at most this long for a CONFIG SET, which may hang if the primary has just died.
+# An INFO waits for other clients' CONFIG SETs that arrived before it, but for at most this long. A
+# CONFIG SET may hang if the primary has just died.
 CONFIG_SET_WAIT_S_MAX: Final = 5.0
 
 
@@ -46,7 +47,8 @@ class RuntimeConfig:
 
     # The Redis settings that are accepted, but have no effect in this store.
     ignored: dict[str, str] = field(default_factory=dict)
-    # Held while values are applied, by a client thread or the thread that applies entries.
+    # Held while new settings are put into effect. Both clients' threads and the thread that applies
+    # log entries do that.
     lock: threading.Lock = field(default_factory=threading.Lock)
     # This node's startup values, and the cluster-wide values that override them.
     startup_values: Mapping[str, bytes] = field(default_factory=dict)
