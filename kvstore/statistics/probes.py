@@ -14,7 +14,8 @@ from raft.status import NodeStatus
 # How many readings of the processor time are kept. There is one each second.
 CPU_READINGS: Final = 6
 SYNC_READINGS: Final = 9
-# A median needs this many syncs, so that one stall is not reported as a slow disk.
+# The median time of the log's fsyncs is reported only if there are at least this many, so that one
+# stall is not taken for a slow disk.
 SYNC_READINGS_MIN: Final = 3
 
 
@@ -27,7 +28,8 @@ class Probes:
         # Each reading is a pair of the time when it was taken and the value.
         self._syncs_s: deque[tuple[float, float]] = deque(maxlen=SYNC_READINGS)
         self._cpu_s = deque([(node.clock.now_s(), cpu_clock())], CPU_READINGS)
-        self._round_trips_ms: dict[str, tuple[float, int]] = {}  # The keys are node names.
+        # By node name: when the round-trip time was last measured, and its value.
+        self._round_trips_ms: dict[str, tuple[float, int]] = {}
         self.primary_round_trip_s = 0.0  # It is 0 on the primary, and while it is unknown.
 
     def read_sync(self) -> None:
@@ -48,7 +50,8 @@ class Probes:
             if each.round_trip_ms is not None and each.link == "up":
                 readings[name] = now_s, each.round_trip_ms
                 primary_ms = each.round_trip_ms if each.is_leader else primary_ms
-            # Keep the old reading, because an idle cluster sends no pings.
+            # There is no new reading, for example because an idle cluster sends no pings. Keep the
+            # old one.
             elif name in self._round_trips_ms:
                 readings[name] = self._round_trips_ms[name]
         self._round_trips_ms, self.primary_round_trip_s = readings, primary_ms / 1000
@@ -81,7 +84,8 @@ class Probes:
         start.
         """
         readings = list(self._cpu_s)
-        if len(readings) < CPU_READINGS:  # Every process is busy while it starts.
+        # Report nothing in the first seconds, because the startup work would look like overload.
+        if len(readings) < CPU_READINGS:
             return None
         (began_s, began_cpu_s), (ended_s, ended_cpu_s) = readings[0], readings[-1]
         return (ended_cpu_s - began_cpu_s) / (ended_s - began_s)

@@ -25,8 +25,9 @@ WINDOW_S: Final = INTERVALS * INTERVAL_S
 # Every write that takes at least this long is traced, not just a sample, because a few slow writes
 # can outweigh all others.
 TRACE_ALL_S: Final = 0.02
-# The ``density`` of the two samplers. Writes need fewer samples, because they only give mean times,
-# while requests give a ranking of clients and keys.
+# How densely requests and writes are sampled: a higher number gives more samples (see ``Sampler``).
+# Requests need more, because their samples rank clients and keys. Samples of writes only give mean
+# times.
 REQUEST_DENSITY: Final = 100
 WRITE_DENSITY: Final = 10
 SAMPLED_KEYS_MAX: Final = 8  # The most keys that are recorded for one sampled request.
@@ -45,7 +46,7 @@ class Sampler:
     """
 
     def __init__(self, rng: random.Random, density: int) -> None:
-        """The mean gap grows by one with each ``density`` events."""
+        """After n events, the gap between two samples is about 1 + n / ``density`` events."""
         self._random = rng.random
         self._density = density
         self._seen = 0
@@ -58,7 +59,8 @@ class Sampler:
         while self.left < 1:
             weights.append(self._gap)
             self._seen += self._gap
-            # A fixed gap could fall on the same command of a repeating pattern every time.
+            # Randomize the gap. With a fixed one, a client that alternates SET and GET might have
+            # only its GETs sampled.
             self._gap = 1 + int(self._seen / self._density * (0.5 + self._random()))
             self.left += self._gap
         return weights
@@ -96,10 +98,13 @@ class Interval:
         self.began_s = began_s
         # The node's total calls and execution time of each command, at the start of the interval.
         self.calls_before, self.busy_before_s = dict(calls), dict(busy_s)
-        self.errors_before = errors  # The total errors of each kind at that time.
+        # The node's total errors of each kind, at the start of the interval.
+        self.errors_before = errors
         self.samples: list[RequestSample] = []
-        self.traced_count = 0  # The number of writes that ``phases_s`` stands for.
-        self.phases_s = [0.0] * len(WritePhases._fields)  # Their total time in each phase.
+        # The estimated number of writes in this interval, and the total time that they spent in
+        # each phase: queue, disk, replication and apply.
+        self.traced_count = 0
+        self.phases_s = [0.0] * len(WritePhases._fields)
         self.largest_reply: LargeReply | None = None
 
 
@@ -140,10 +145,10 @@ class RecentActivity:
         self._intervals.append(self._begin_interval())
 
     def defragment(self) -> Iterator[Originals]:
-        """Reallocate the keys in the samples, which would otherwise pin memory among the store's
-        data.
+        """Copy the sampled key names to new memory, as part of a defragmentation.
 
-        Other threads may append samples meanwhile.
+        The names were allocated among the store's data, and would keep those memory pages from
+        being freed. Other threads may append samples meanwhile.
         """
         self._node.internal.forget_write_phases()
         for interval in self.intervals:
@@ -166,8 +171,9 @@ class RecentActivity:
         phases = self._node.internal.write_phases(last_index, began_s, ended_s)
         if phases is None:
             return
-        # On a secondary, a write travels to the primary and back before the local sync begins.
-        # Count that round trip as replication time, not as time in the queue.
+        # The phase ``queue`` lasts until this node writes the entry to its disk. On a secondary,
+        # that includes the trip to the primary and back, so move that time to the replication phase
+        # (``majority``).
         network_s = min(phases.queue, self.probes.primary_round_trip_s)
         phases = phases._replace(
             queue=phases.queue - network_s, majority=phases.majority + network_s

@@ -67,11 +67,11 @@ class SampleHistory:
 
 
 def merge_histories(histories: Sequence[Sequence[Sample]]) -> list[Sample]:
-    """Merge the nodes' histories into one for the cluster, with summed rates and the highest
-    latencies.
+    """Merge the nodes' histories of throughput and latency into one for the cluster.
 
-    Nodes sample at different moments. So each sample of the longest history is merged with every
-    node's nearest sample, if their intervals overlap.
+    Rates are summed, and the highest latency is taken. Nodes sample at different moments, so the
+    longest history provides the timestamps. Each node contributes its nearest sample, if that is
+    close enough.
     """
     merged = []
     for unix_s, *_ in max(histories, key=len):
@@ -105,7 +105,8 @@ log = logging.getLogger(__name__)
 ERROR_COUNTS_MAX: Final = 1000
 # A write that takes at least this long is logged, but only one in each period of this length.
 SLOW_WRITE_S: Final = 1.0
-# A rate is averaged over this time, which is about what the 16 samples of a busy node cover.
+# Rates per second are averaged over this time. It is about the span of ``RateMeter``'s 16 samples
+# when they are taken ten times a second.
 RATE_WINDOW_S: Final = 1.7
 SPIKES_MAX: Final = 160  # The number of latency spikes that are kept, as in Redis.
 
@@ -194,7 +195,7 @@ class OverLimitTimer:
 
     @property
     def current_s(self) -> float:
-        """The duration of the current excess, or 0."""
+        """How long the limit has been exceeded without a break, or 0 if it is not exceeded now."""
         since_s = self._since_s  # Read it once, because another thread may reset it.
         return 0.0 if since_s is None else self._clock.now_s() - since_s
 
@@ -220,10 +221,12 @@ class Statistics:
         self.received_rate, self.sent_rate = RateMeter(clock), RateMeter(clock)  # Bytes per second.
         self.command_counts = Counter[str]()  # Successful calls, by command name.
         self.error_counts = Counter[tuple[str, str]]()  # Errors, by command name and error code.
-        # By command name, how many of those errors were rejections before execution.
+        # By command name, how many of the errors in ``error_counts`` were rejections before
+        # execution.
         self.rejected_counts = Counter[str]()
-        # When a script fails with the error of one of its calls, both count that error. This holds
-        # the number of such errors by code, so that INFO can show each only once.
+        # If a ``redis.call`` fails and its script fails with the same error, that error is counted
+        # twice in ``error_counts``. This holds the number of such duplicates by code, so that INFO
+        # can subtract them.
         self.propagated_errors = Counter[str]()
         self.busy_s: dict[str, float] = {}  # The execution time, by command name.
         self.recent = RecentActivity(node, self.command_counts, self.busy_s, self._errors_by_kind)
