@@ -19,7 +19,8 @@ from kvstore.version import WITNESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-ROUTING_MESSAGE: Final = b"SIGNPOSTS"  # the app message's type
+# The type of the message in which the leader tells the witness where to send clients.
+ROUTING_MESSAGE: Final = b"SIGNPOSTS"
 REPEAT_S: Final = 0.5
 
 
@@ -43,7 +44,11 @@ class Routing:
 
     @property
     def is_known(self) -> bool:
-        """Whether the routing is known. A witness does not know it until the leader has sent it."""
+        """Whether this node knows where to send clients.
+
+        A node with data reads that from its store. A witness has no store, so the leader must tell
+        it.
+        """
         return self._received is not None or not self._node.disk.is_witness
 
     @property
@@ -68,7 +73,8 @@ class Routing:
         if witness_id is None or not self._node.is_leader:
             return
         store = self._machine.store
-        # Read the index first, so that the values are at least as recent as the index.
+        # Read the index before the values, so that they are at least as recent as the index says.
+        # The witness uses the index to discard outdated messages.
         applied_index = store.applied_index
         texts = [store.system_value(name) or b"" for name in (ADVERTISED_MASTER, MIGRATION_KEY)]
         if texts != self._last_sent or self._node.clock.now_s() > self._last_sent_s + REPEAT_S:

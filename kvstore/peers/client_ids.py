@@ -22,8 +22,9 @@ from kvstore.state.node_numbers import NODE_NUMBERS_MAX
 from raft.apply.cluster_clock import ClusterClock
 
 TICKS_PER_MS: Final = 8
-# The starting values for nodes without a number. Ids with a node number are above this range for
-# any date after 2004.
+# A node that has no node number yet counts its client ids up from a random value in this range.
+# Normal ids are built from the time and the node number, and are above this range for any date
+# after 2004.
 FALLBACK_START_RANGE: Final = range(2**50, 2**51)
 
 
@@ -40,8 +41,9 @@ class ClientIdGenerator:
 
     def next(self) -> int:
         """Return a new client id. Any thread; the store lock is not needed."""
-        # Use the fallback until the cluster clock is synchronized. Before that, the clock may be
-        # behind the ids that this node issued before its restart.
+        # Ids are normally built from the cluster's clock. Until that clock is synchronized it may
+        # be behind, and would repeat ids from before this node's restart. So use the fallback
+        # counter until then.
         node_number = self._node_number() if self._clock.is_synchronized else None
         if node_number is None:
             return next(self._fallback_ids)

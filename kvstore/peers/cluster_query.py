@@ -38,13 +38,17 @@ log = logging.getLogger(__name__)
 
 QUERY_MESSAGE: Final = b"ASK"  # the app message types
 ANSWER_MESSAGE: Final = b"TELL"
-_KEEPALIVE: Final = -1  # a keepalive has this as its chunk index and count
+# The chunk index and chunk count of a keepalive, a message that only says that an answer is coming.
+_KEEPALIVE: Final = -1
 # Precedes an answer's values, so that an answer without values can still be encoded.
 _ANSWERED: Final = b"OK"
 TIMEOUT_S: Final = 1.0  # how long to wait for an answer, and for each further chunk
 KEEPALIVE_INTERVAL_S: Final = 0.2  # how often a node signals that a slow answer is coming
-SLOW_BYTES_S: Final = 1 << 20  # a long query's timeout allows for this transfer rate
-CHUNK_BYTES: Final = 64 << 10  # small, so that Raft messages can pass between chunks
+# A query's timeout is extended by the time that sending it would take at this many bytes per
+# second.
+SLOW_BYTES_S: Final = 1 << 20
+# Queries and answers are sent in chunks of this size, so that they don't hold up Raft's messages.
+CHUNK_BYTES: Final = 64 << 10
 WAITING_MAX: Final = 1000  # queued queries per node; more are dropped
 
 # The object from which a node computes its answers. In the server it is the ``Service``.
@@ -133,7 +137,7 @@ class _PendingQuery:
     number: bytes
     timeout_s: float  # for the first chunk of an answer
     others: dict[MemberId, str]  # the names of the members that have not answered
-    awaited: set[MemberId] = field(default_factory=set)  # those to which the query was sent
+    awaited: set[MemberId] = field(default_factory=set)  # the members that were sent the query
     chunks: SimpleQueue[_Chunk] = field(default_factory=SimpleQueue)
 
 
@@ -143,7 +147,8 @@ class ClusterQueries(Generic[ContextT]):
     def __init__(self, context: ContextT, node: RaftNode) -> None:
         self._context = context
         self._node = node
-        # Random, because peers may still answer queries of this node's previous process.
+        # Start the query ids at a random value. Otherwise a late answer to a query from before this
+        # node's restart could be taken for the answer to a new one.
         self._numbers = itertools.count(secrets.randbits(48))
         self._pending: dict[bytes, _PendingQuery] = {}
         # Members that timed out and have not answered since. Queries don't wait for them.
@@ -330,7 +335,9 @@ class ClusterQueries(Generic[ContextT]):
         return answer
 
     def _with_keepalives(self, pending: _Chunk, args: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield ``args``, sending keepalives to the originating node while they are slow to come."""
+        """Yield the values of an answer. While that takes long, tell the asking node to keep
+        waiting.
+        """
         me = self._node.identity.member_id
         keepalive = _Chunk(
             me, pending.number, pending.until_ms, _KEEPALIVE, _KEEPALIVE, b""

@@ -33,9 +33,11 @@ SECRET_CHARS_MIN: Final = 16  # the minimum length of a hand-written secret
 # A node without --cluster-secret-file keeps these two files in its data directory.
 PATH_FILE: Final = "cluster-secret-path"  # holds the path of the secret file
 COPY_FILE: Final = "cluster-secret"  # a copy, in case the secret file is lost
-# The caller id that a tool uses in its handshake only to repair an ACL user. Nodes and tools prove
-# the secret to whoever answers at a member's address, and an impostor there could relay that proof
-# with a request of its own. With a separate id, a relayed ordinary proof can't change users.
+# The caller id with which a tool authenticates when it is going to repair an ACL user. Only this id
+# may change users. The reason is a relay attack: a tool or node proves the secret to whoever
+# answers at a member's address, and an impostor there could pass that proof on to a real member.
+# The proof includes the caller id, so one that was made for an ordinary request can't be used to
+# change users.
 REPAIR_CALLER_ID: Final = "f" * 16
 
 
@@ -97,8 +99,9 @@ class SecretFile:
         if content is None or content == self._recorded or self._is_given:
             return
         self._recorded = content
-        # If the original file is gone and the node uses its copy, the copy becomes the recorded
-        # path. A file that appears at the old path later belongs to another cluster.
+        # If the original secret file is gone, the node is using its own copy, and ``path`` is that
+        # copy. Record that path too, because a file that later appears at the old path is another
+        # cluster's secret.
         records = {COPY_FILE: content, PATH_FILE: os.fsencode(path)}
         try:
             for name, text in records.items():
@@ -183,13 +186,16 @@ def _recorded_secret_path(data_dir: Path) -> Path | None:
 
 
 def _sibling_recorded_path(data_dir: Path) -> Path | None:
-    """Return the secret file that a node in a sibling directory has recorded, or None.
+    """Return the secret file used by a node whose data directory is next to this one, or None.
 
-    Only a node without a record of its own calls this, because reading other directories may hang.
+    Call this only if this node has not recorded a secret file itself, because reading other
+    directories may hang.
     """
     parent = data_dir.parent
     if not parent.is_dir() or parent.stat().st_mode & 0o002:
-        return None  # any user could have planted a record there
+        # The parent is missing, or world-writable so that any user could point us to a secret of
+        # their own.
+        return None
     others = [
         _recorded_secret_path(directory.parent)
         for directory in sorted(parent.glob(f"*/{PATH_FILE}"))

@@ -56,7 +56,8 @@ class HealthMonitor:
     def __init__(self, node: RaftNode) -> None:
         self._node = node
         self._clock = node.clock
-        # The latest result of each check that runs on another thread. "" means no problem.
+        # For the health checks that other threads run: the text of the problem that each last
+        # found, by problem code. "" means no problem.
         self.alarms: dict[Code, str] = {}
         # For each member that is starting, by name, the fraction of its keys that it has loaded.
         # The mapping is replaced, never changed in place.
@@ -109,8 +110,8 @@ class HealthMonitor:
             if key not in self._logged:
                 level = logging.WARNING if each.degrades else logging.INFO
                 level = logging.ERROR if each.code in _ERRORS else level
-                # Put the problem's code into the format string, because the log's rate limit is per
-                # format.
+                # Put the problem's code into the format string. The log is rate-limited per format
+                # string, so a flood of one problem then can't hide another.
                 text = f"problem began code={each.code} nodes=%s: %s. %s"
                 log.log(level, text, ",".join(each.nodes), each.text, each.cure)
         for key, each in self._logged.items():
@@ -125,5 +126,7 @@ class HealthMonitor:
         me, tolerated = status.identity.node_id.encode(), b"%d" % status.failures_tolerated
         args = HEALTH_MESSAGE, me, tolerated, json.dumps(to_json(problems)).encode()
         message = encode_payload(0, args)
-        for each in status.members:  # a broadcast would leave out the witness
+        # Send to each member separately, because ``broadcast`` skips the witness, which needs the
+        # report too.
+        for each in status.members:
             self._node.peers.send(each.member.member_id, message, level=HEALTH_REPORTS_LEVEL)
