@@ -154,7 +154,10 @@ def _parse_header(argv: Argv) -> BatchHeader | None:
 
 
 class ResumeRequest(list[bytes]):
-    """A valid ONCE RESUME. Unlike ONCE BATCH it gets a reply, so it runs as the first request."""
+    """A valid ONCE RESUME, with which a reconnected client retries its unanswered commands.
+
+    It needs a reply of its own, so it is executed like a command, ahead of the retried ones.
+    """
 
     def __init__(self, header: BatchHeader, *, has_writes: bool) -> None:
         super().__init__((b"ONCE", b"RESUME"))
@@ -173,10 +176,14 @@ class BatchSessionMode:
     """Collects and tags the batches of a connection that has sent ONCE HELLO."""
 
     def __init__(self, scripts_added_count: int = 0) -> None:
-        # The ``ScriptCache``'s count of added scripts at the time of ONCE HELLO.
+        # How many scripts had been added to the script cache when this connection sent ONCE HELLO.
+        # The count serves as a clock: a script that was last used before then is not this
+        # connection's.
         self.scripts_added_count = scripts_added_count
-        self.is_broken = False  # set by an invalid batch; the connection then closes
-        # The batch that is arriving.
+        # True once the client has sent an invalid batch. The connection is then closed.
+        self.is_broken = False
+        # The ONCE BATCH or ONCE RESUME whose commands are still arriving, and those that have
+        # arrived.
         self._next_header: BatchHeader | None = None
         self._held: list[ParsedRequest] = []
         self._held_bytes = 0
@@ -184,10 +191,10 @@ class BatchSessionMode:
     def parse_fast_path(
         self, client: ConnectionState, data: bytes, parse: Callable[[bytes], Sequence[list[bytes]]]
     ) -> Sequence[list[bytes]]:
-        """Parse ``data`` in one step, if it is exactly one complete ONCE BATCH or holds only GETs.
+        """Parse the common kinds of input in one step. For any other input, return no requests.
 
-        Otherwise return no requests, and the caller uses the general path. ``parse`` is
-        ``RequestParser.parse_resp_fast_path``.
+        ``data`` must be either one ONCE BATCH followed by exactly the commands that it announces,
+        or nothing but GETs. ``parse`` is ``RequestParser.parse_resp_fast_path``.
         """
         if self._next_header is not None or self.is_broken:
             return []
@@ -233,7 +240,10 @@ class BatchSessionMode:
         return ready
 
     def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
-        """End the current batch now, and return the requests that have arrived, tagged."""
+        """Stop waiting for more commands of the client's batch, and return those that have arrived.
+
+        The commands get their tags, the ids by which the store recognizes a retry.
+        """
         header, items = self._next_header, self._held
         self._next_header, self._held, self._held_bytes = None, [], 0
         if header is None:
@@ -263,7 +273,11 @@ class BatchSessionMode:
 def _tag_commands(
     client: ConnectionState, header: BatchHeader, items: list[ParsedRequest] | list[list[bytes]]
 ) -> bool:
-    """Tag a batch's store commands, in place, up to its last write. Returns whether it has a write."""
+    """Tag the commands of a client's batch in place, and return whether the batch has a write.
+
+    A tag is the id by which the store recognizes a retried command. Commands after the last write
+    need none, because it is safe to execute them again.
+    """
     found: list[tuple[int, _Role]] = []
     last_write = -1
     is_queued, exec_writes = client.queue is not None, True
@@ -273,7 +287,9 @@ def _tag_commands(
             found.append((at, role))
             last_write, exec_writes = at, True
         elif role is _READ:
-            if not is_queued:  # the tag of its EXEC covers a queued read
+            # A read inside MULTI needs no tag, because the EXEC's tag identifies the whole
+            # transaction.
+            if not is_queued:
                 found.append((at, role))
         elif role is _Role.MULTI and not is_queued:
             is_queued, exec_writes = True, False
@@ -298,16 +314,19 @@ def _tag_commands(
 
 
 def precedes_write(argv: Argv) -> bool:
-    """Return whether a write follows this command in its batch. If so, its reply must be kept."""
+    """Return whether the client has sent a write after this command, in the same batch.
+
+    If so, the command's reply must be stored for a retry. Executed again, it would see that write.
+    """
     tag: BatchTag | None = getattr(argv, "tag", None)
     return tag is not None and bool(tag.flags & PRECEDES_WRITE)
 
 
 def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
-    """Return the tag of each command in session mode, or None for a command that needs none.
+    """Return each command's tag, the id by which the store recognizes a retry of the command.
 
-    For fast-path SETs, only the first SET's tag is returned. Raises ProtocolError for a write
-    without a tag.
+    A command that needs no tag gets None. For a pipeline of plain SETs (``FastPathSets``), only the
+    first SET's tag is returned. Raises ProtocolError for a write without a tag.
     """
     if type(commands) is FastPathSets and commands.tag is not None:
         return [commands.tag]

@@ -81,8 +81,8 @@ class WriteHistory:
         # committed. With asynchronous replication, such a write can be lost.
         self.uncommitted: dict[int, int] = {}
         self.has_lost = False  # WAIT found a lost write, and the client has not written since
-        # Whether the client continues an earlier connection, whose writes have an unknown log
-        # index.
+        # True if the client has resumed its commands from an earlier connection. WAIT must cover
+        # the writes that it made there, but their log index is unknown.
         self.has_inherited = False
 
 
@@ -106,8 +106,8 @@ class Client:
         self.socket = ClientSocket(sock, address, service.node.loop)
         # None until authenticated. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
-        # The ACL revision that ``user`` is known to reflect. Only ``refresh_user`` changes this
-        # field.
+        # The version of the ACL at which ``user`` was last known to be current. Only
+        # ``refresh_user`` changes this field.
         self.acl_revision = service.store.acl_revision
         self.began_s = self.service.clock.now_s()
         # RESP or plain text; None before the first request.
@@ -119,8 +119,8 @@ class Client:
         # Set by ONCE PROXY. Discovery commands then hide the other nodes from this client.
         self.is_proxied = False
         self.is_readonly = False  # set by READONLY; a secondary may then answer its reads
-        # Whether the client's commands count in the statistics. They don't while it lists keys for
-        # the status page.
+        # Whether the client's commands count in the statistics. The status page turns this off for
+        # the commands with which it lists keys.
         self.is_recorded = True
         self.touches_keys = True  # whether reads count for LRU and LFU; see CLIENT NO-TOUCH
         self.database = 0  # set by SELECT
@@ -145,17 +145,19 @@ class Client:
         )
         self.reserve_claim = ReserveClaim()
         self.replication = ReplicationState()
-        # These two objects buffer received requests that have not run yet, which CLIENT LIST
-        # reports.
+        # These two objects may hold input that was received but not executed yet. CLIENT LIST
+        # reports the size of that input.
         self.parser: Parser | None = None
         self.reply_socket: DuplexSocket | None = None
         # Opened when the client may get push messages. All its output then goes through this
         # buffer.
         self.output_buffer: OutputBuffer | None = None
-        # Whether a push message may arrive at any time. If so, no reply may bypass the output
-        # buffer.
+        # Whether a push message, such as a pub/sub message, may be sent to the client at any time.
+        # If so, replies must go through the output buffer too, so that they don't mix with a push
+        # message.
         self.receives_pushes = False
-        # Asks the client's thread to prepare for push messages. Any thread may call it.
+        # Wakes the client's thread, so that it opens the output buffer for push messages. Any
+        # thread may call it.
         self.wake_for_pushes: Callable[[], None] = lambda: None
         # Its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``.
         self.cache: ClientCache | None = None
@@ -200,10 +202,11 @@ class Client:
             raise WouldBlockError
 
     def pass_barrier(self, barrier: Barrier) -> None:
-        """Wait for a read barrier, unless the event loop has already passed it for this command.
+        """Wait until this node has applied the writes that the client may have seen at other nodes.
 
-        Raises a RaftError if the barrier fails. On the event loop, which can't wait, it raises
-        BarrierNeededError.
+        Raises a RaftError if the wait fails. The event loop must not block, so there this raises
+        BarrierNeededError. The loop then waits in the background and runs the command again, and
+        that second call returns at once.
         """
         if barrier is self.passed_barrier:
             return
@@ -259,7 +262,11 @@ class Client:
 
     @property
     def may_be_served_by_any_node(self) -> bool:
-        """Whether this node serves the client even as a secondary, or can't tell that yet."""
+        """Whether this node may serve the client without being the primary.
+
+        This is also true just after the node's start, before it knows whether secondaries serve
+        clients.
+        """
         return self.is_served_by_any_node or (
             self.wire_protocol != "lines" and self.service.is_starting
         )
@@ -272,8 +279,8 @@ class Client:
     def update_blocked_index(self) -> None:
         """Update ``Service.blocked``, which lets INFO count blocked clients without a scan.
 
-        A blocked client also gives up its share of the request budget, so that others don't wait
-        for it.
+        A blocked client also releases the memory that it has reserved for incoming requests,
+        because other clients may be waiting for that memory.
         """
         if self.is_blocked:
             self.service.request_budget.on_idle(self, keeps=self.command_state is PAUSED)
@@ -301,7 +308,9 @@ class Client:
 
     def reset(self) -> None:
         """Reset the client's options and login, for RESET."""
-        self.cancel_push_feeds()  # first, while its last messages still use the old protocol
+        # Do this before resetting ``protocol``, so that the last push messages use the client's
+        # RESP version.
+        self.cancel_push_feeds()
         self.name = b""
         self.protocol = 2
         self.is_readonly = False
@@ -329,7 +338,8 @@ class Client:
         tracking = self.service.feeds.tracking
         if self.output_buffer is None and not tracking.is_target(self):
             return
-        with tracking.lock:  # keeps invalidations from being redirected here meanwhile
+        # The lock keeps other clients from naming this one in CLIENT TRACKING REDIRECT meanwhile.
+        with tracking.lock:
             self.receives_pushes = self.is_listening or tracking.is_target(self)
             if self.receives_pushes:
                 self.open_output_buffer()

@@ -32,8 +32,8 @@ class ClientSocket:
         self.sock = sock
         self.address = address  # a proxy may replace this with its own client's address
         self._peer_address = address
-        # Whether this node closed the connection deliberately. A proxy must then not continue the
-        # connection at another node.
+        # Whether this node closed the connection deliberately, as with CLIENT KILL. A proxy must
+        # then pass the close on to its own client, instead of reconnecting to another node.
         self.is_closed_on_purpose = False
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate

@@ -27,13 +27,17 @@ from kvstore.protocol.timeouts import POP_TIMEOUT_S
 from kvstore.state.unacked_pops import batch_of_delivery
 from kvstore.system.keepalive import HOST_GONE, TransitWatch
 
-# Only elements of this size count toward --max-memory. A smaller one uses less memory than its
-# connection.
+# A popped element that is held here counts toward --max-memory only if it is at least this large. A
+# smaller element takes less memory than the connection itself.
 COUNTED_BYTES_MIN: Final = 16 * 1024
 
 
 class UnackedPops:
-    """One client's unacknowledged pops. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
+    """The elements that one client has popped with blocking commands, but may not have received.
+
+    An element that never reaches the client is put back. ``kvstore/feeds/blocking/pop_acks.py`` has
+    the rules.
+    """
 
     def __init__(
         self,
@@ -52,13 +56,14 @@ class UnackedPops:
         self._held_bytes = held_bytes
         self._socket = client_socket
         self._pop_acks = pop_acks
-        # The pops of an ordinary Redis client, each with the value of ``sent_bytes`` after its
-        # reply.
+        # The unconfirmed pops of an ordinary Redis client. Each is paired with the offset in the
+        # client's output at which its reply ends.
         self._unacked: list[tuple[Delivery, int]] = []
-        # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
+        # The latest pop of a client that confirms its pops explicitly, while its ONCE ACK may still
+        # come.
         self._awaiting_ack: Delivery | None = None
-        # The latest pop of a batch session, the value of ``sent_bytes`` after its reply, and its
-        # timer. The thread server-cron reads this.
+        # For such a client: its latest pop, the offset in its output at which the reply ends, and
+        # the timer for its ONCE ACK. The thread server-cron reads this field.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
         self._transit_watch = TransitWatch()  # owned by thread server-cron
         self._was_in_transit = False  # whether a pop was in transit at server-cron's last check
@@ -67,23 +72,30 @@ class UnackedPops:
         return len(self._unacked)
 
     def requeue_if_disconnected(self, delivery: Delivery | None) -> bool:
-        """Requeue the element, if there is one and the client has left. Returns whether it did."""
+        """Put a popped element back if the client has disconnected. Returns whether it was put
+        back.
+        """
         if delivery is None or not self._socket.is_read_closed():
             return False
         self._pop_acks.requeue(delivery)
         return True
 
     def is_in_doubt(self, delivery: Delivery) -> bool:
-        """Return whether this node has stalled for so long that the element may have been requeued.
+        """Return whether the primary may have put this popped element back in the meantime.
 
-        If so, ``confirm`` must be called before the element is sent.
+        The primary does that if this node stalls for so long that it seems dead. If the result is
+        True, ``confirm`` must be called before the element is sent.
         """
         return not delivery.is_acked_by_client and self._pop_acks.may_be_requeued(
             delivery.checked_s
         )
 
     def confirm(self, delivery: Delivery | None) -> None:
-        """Raise ConnectionAbortedError if the element may have gone to another client. May block."""
+        """Check that a popped element may still be sent to the client. This may block.
+
+        Raises ConnectionAbortedError if the primary may have put the element back while this node
+        was stalled, because another client could have popped it since.
+        """
         if delivery and self.is_in_doubt(delivery) and not self._pop_acks.confirm(delivery):
             raise ConnectionAbortedError("its popped element was requeued while this node hung")
 
@@ -105,8 +117,8 @@ class UnackedPops:
         """Whether the cron must still call ``requeue_if_overdue`` or ``disconnect_if_gone``."""
         if (latest := self._latest) is not None and self._is_outstanding(latest[0]):
             return True
-        # After an element has arrived, one more check is needed to restore the socket's usual
-        # timeout.
+        # TCP_USER_TIMEOUT is suspended while a popped element is in transit. So one more check is
+        # needed after the element has arrived, to restore that option.
         return self._was_in_transit or any(not each.is_settled for each, _ in self._unacked[-1:])
 
     def _is_outstanding(self, delivery: Delivery) -> bool:
@@ -121,7 +133,8 @@ class UnackedPops:
             return
         left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
         if timer.is_overdue(left_bytes, now_s):
-            # The connection can stay open, because a late ONCE ACK gets the reply 0.
+            # The connection can stay open. If the client's ONCE ACK still comes, it gets the reply
+            # 0, which tells the client not to use the element.
             self._pop_acks.requeue(delivery)
 
     def disconnect_if_gone(self, unsent: Delivery | None, timeout_s: int) -> None:
@@ -140,7 +153,9 @@ class UnackedPops:
         a pop.
         """
         if self._is_plain_pop_in_transit(unsent):
-            return math.inf  # ``disconnect_if_gone`` ends the wait
+            # Wait as long as the client's host is alive. ``disconnect_if_gone`` detects a dead
+            # host.
+            return math.inf
         return usual_s if unsent is None else POP_TIMEOUT_S
 
     def _is_plain_pop_in_transit(self, unsent: Delivery | None) -> bool:
@@ -159,16 +174,20 @@ class UnackedPops:
         )
 
     def _stop_awaiting_ack(self) -> None:
-        """Let the element of the latest pop be requeued, unless the client has acknowledged it."""
+        """Stop waiting for the client to confirm its latest pop with ONCE ACK.
+
+        If the client has not confirmed the pop, a periodic task will put the element back.
+        """
         if self._awaiting_ack is not None:
             self._pop_acks.disown(self._awaiting_ack)
             self._awaiting_ack = None
             self._held_bytes.pop(self, None)
 
     def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
-        """Requeue the element that this ONCE ACK acknowledges, if the client has disconnected.
+        """Put a popped element back if the client has sent ONCE ACK for it and then disconnected.
 
-        Such a client will never get the reply to its ACK. Returns whether the element is requeued.
+        A client uses an element only after it has the reply to its ACK, and this client will never
+        get that reply. Returns whether the element is put back.
         """
         delivery = self._awaiting_ack
         if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):
@@ -188,11 +207,12 @@ class UnackedPops:
             self._unacked = []
 
     def on_disconnect(self, *, was_reset: bool, output_buffer: OutputBuffer | None = None) -> None:
-        """Requeue the pops that the client has certainly not read, and acknowledge the rest.
+        """Put back the popped elements that the client has certainly not read, and confirm the
+        rest.
 
-        ``was_reset`` says that a call on the socket has raised ConnectionResetError. Only one call
-        gets that error, and it may be a push through ``output_buffer``, even while this method
-        waits. So the buffer is asked too.
+        ``was_reset`` says that a call on the socket has raised ConnectionResetError. The kernel
+        reports a reset to only one call, which may be a send by ``output_buffer`` on another
+        thread. So this method also asks the buffer whether it has seen a reset.
         """
         self._stop_awaiting_ack()
         sock, sent_bytes = self._socket.sock, self._sent_bytes()
