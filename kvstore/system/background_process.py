@@ -17,8 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-# With this nice value, a child gets a quarter of a core that it shares with a busy process. That is
-# the minimum share for background work.
+# The nice value of a child process. It gives the child a quarter of a core that it shares with a
+# busy process, so background work still advances under load.
 _NICENESS: Final = 5
 _PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
 _PR_SET_DUMPABLE: Final = 4
@@ -48,13 +48,17 @@ def start_module(
 
 @contextmanager
 def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
-    """In the child: lower its priority, and raise SystemExit in the block if the node is gone."""
+    """Run the ``with`` block at a low priority, and raise SystemExit in it if the node exits.
+
+    The child process calls this. With ``is_urgent``, it keeps its normal priority.
+    """
 
     def check_parent(*_: object) -> None:
         if os.getppid() != node_pid:
             sys.exit("the node has exited")
 
-    # Check now, before this child creates files in the directory of a node that may have restarted.
+    # Check at once. If the node has already exited, a new one may be using the data directory, and
+    # this child must not create files there.
     check_parent()
     if not is_urgent:
         _lower_priority()
@@ -76,9 +80,11 @@ def _lower_priority() -> None:
     """
     _renice_from_helper()
     if os.access(_AUTOGROUP, os.W_OK):
-        # Linux allows unprivileged processes only one such write every 0.1 s, so this may fail.
+        # This may fail, because Linux lets unprivileged processes change an autogroup's nice value
+        # only once every 0.1 s.
         with suppress(OSError):
-            os.setsid()  # otherwise the write would lower the node's own autogroup
+            # Leave the node's session first, or the next line would lower the node's priority too.
+            os.setsid()
             _AUTOGROUP.write_text(str(_NICENESS), encoding="ascii")
 
 
@@ -95,7 +101,8 @@ def _renice_from_helper() -> None:
             return
         try:
             with suppress(AttributeError):  # only Linux has prctl
-                ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)  # no core dump
+                # Leave no core dump if the seccomp filter kills this helper.
+                ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
             os.setpriority(os.PRIO_PROCESS, pid, niceness)
         finally:
             os._exit(0)

@@ -56,7 +56,9 @@ def run_supervised(argv: Sequence[str], timeout_s: float) -> Outcome:
 
 
 def _supervise(argv: Sequence[str], timeout_s: float) -> Outcome:
-    output, its_end = os.pipe()  # both ends stay open, so the pipe is readable only if it has data
+    # This process keeps the pipe's write end open too. So the pipe never signals EOF, and
+    # ``select`` reports it as readable only if it has data.
+    output, its_end = os.pipe()
     try:
         child = subprocess.Popen(
             argv, stdin=subprocess.DEVNULL, stdout=its_end, stderr=its_end, start_new_session=True

@@ -42,7 +42,8 @@ def port_owner(port: int) -> str:
     if found := _process_listening_on(port):
         return describe_process(*found)
     hidden = "a process that this user may not see" if find_spec("psutil") else "another process"
-    # Systems use the ports from 32768 on as source ports for outgoing connections.
+    # There may be no listener at all: the kernel may have picked this port as the source port of an
+    # outgoing connection.
     return f"{hidden}, or an outgoing connection"
 
 
@@ -213,7 +214,11 @@ def clamp_settings_to_host(settings: Settings) -> Settings:
 
 
 def _choose_writable_backup_dir(settings: Settings) -> Settings:
-    """Put backups into the data directory if this process may write only there, as under systemd."""
+    """Move the default backup directory into the data directory, if the usual place is not
+    writable.
+
+    The usual place is next to the data directory, where systemd's sandbox may forbid writing.
+    """
     beside = settings.redis_files.data_dir.parent / "backups"
     directory_to_check = beside if beside.exists() else beside.parent
     if (

@@ -31,7 +31,9 @@ from typing import Final, NamedTuple
 from kvstore.protocol.timeouts import KEEPALIVE_S as KEEPALIVE_S  # re-exported for compatibility
 
 PROBE_INTERVAL_S: Final = 1  # the shortest interval that the kernel allows
-SILENT_PROBES_MIN: Final = 2  # one is not enough, because its answer may be on its way
+# A host counts as silent once this many TCP probes or retransmissions are unanswered. One is not
+# enough, because its answer may be on its way.
+SILENT_PROBES_MIN: Final = 2
 # A client that closes sooner than this after its request has not timed out.
 PROMPT_S: Final = 0.1
 HOST_GONE: Final = "its host has answered nothing for twice tcp-keepalive"
@@ -43,10 +45,11 @@ _CLOSE, _CLOSE_WAIT = 7, 8  # the TCP states after a reset, and after a FIN
 
 
 class TransitWatch:
-    """Detects that a client's host has died while a popped element is in transit to it.
+    """Detects that a client's host has died while a popped element is being sent to it.
 
-    TCP_USER_TIMEOUT can't do this, because it also expires while the host is alive but its program
-    does not read. So that option is suspended while an element is in transit.
+    Dead hosts are normally detected by the socket option TCP_USER_TIMEOUT. But with unsent data,
+    that timeout also fires if the host is alive and its program merely does not read. So this class
+    turns the option off while an element is in transit.
     """
 
     __slots__ = ("has_suspended",)
@@ -99,7 +102,9 @@ def keep_alive(sock: socket.socket, timeout_s: int) -> None:
 
 def probe_often(sock: socket.socket, timeout_s: int) -> None:
     """Probe an idle connection each second, and end it after ``timeout_s`` without an answer."""
-    if _set_user_timeout(sock, timeout_s):  # this option overrides the count of probes
+    # With TCP_USER_TIMEOUT, the kernel goes by that timeout and ignores the number of probes.
+    # Without it, space the probes so that they add up to the timeout.
+    if _set_user_timeout(sock, timeout_s):
         _set_probes(sock, PROBE_INTERVAL_S, PROBE_INTERVAL_S, _PROBES_MAX)
     else:
         interval_s = math.ceil(timeout_s / _PROBES_MAX)
@@ -133,8 +138,8 @@ def _user_timeout_s(sock: socket.socket) -> int:
 
 
 def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
-    # Stop at the first option that the kernel refuses. A short interval with the default count
-    # would end the connection too soon.
+    # Set the probe count first, and stop at the first option that the kernel refuses. With a short
+    # interval but the default count, the kernel would end the connection too soon.
     with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
@@ -155,7 +160,8 @@ def unanswered_count(sock: socket.socket) -> int:
 def is_silent(sock: socket.socket) -> bool:
     """Return whether a host that is probed each second has stopped answering. It may come back."""
     info = _read_tcp_info(sock)
-    # Linux counts probes in one byte, which wraps around.
+    # Linux counts unanswered probes in one byte, so after about 255 the count is back at 0. If the
+    # host has sent nothing for that long, go by the time instead.
     may_have_wrapped = min(info.acknowledgment_ms, info.data_ms) > 250 * 1000 * PROBE_INTERVAL_S
     if may_have_wrapped and _is_probed_often(sock):
         return True
@@ -163,9 +169,9 @@ def is_silent(sock: socket.socket) -> bool:
 
 
 def _is_probed_often(sock: socket.socket) -> bool:
-    """Return whether the socket really probes each second.
+    """Return whether the kernel has accepted the options that make it probe the host each second.
 
-    The kernel may have refused the options. Without probes, a healthy host sends nothing either.
+    Only then does a long silence mean trouble. Without probes, a healthy host sends nothing either.
     """
     try:
         is_on = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
@@ -188,6 +194,7 @@ def has_timed_out(sock: socket.socket) -> bool:
     info = _read_tcp_info(sock)
     if info.state != _CLOSE_WAIT:
         return info.state == _CLOSE and info.data_ms >= 1000 * PROMPT_S
-    # A client that got replies after its last request may have closed only its sending side, so it
-    # does not count.
+    # The fields say how long ago each event was. The client has timed out if it closed at least
+    # PROMPT_S after its last request, and was sent nothing since that request. A client that was
+    # sent replies may have closed only its sending side, and still be reading.
     return info.sent_ms >= info.data_ms >= info.acknowledgment_ms + 1000 * PROMPT_S

@@ -33,21 +33,22 @@ class ListenQueues:
     def __init__(self, sockets: Callable[[], Iterable[socket.socket]], backlog: int) -> None:
         """``backlog`` is the queues' usual length."""
         self._sockets, self._backlog = sockets, backlog
-        # For the most recent clients that timed out: when each was counted, and when it
-        # disconnected.
+        # For the most recent clients that timed out: when this server noticed each timeout, and
+        # when the client had actually disconnected.
         self._counted_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
         self._left_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
-        # When the current series of bursts began, and when its last burst was. A series ends after
-        # STORM_S without a burst.
+        # A burst is STORM_CLIENTS_MIN client timeouts within STORM_S. These are the times of the
+        # first and the latest burst in the current series. A series ends after STORM_S without a
+        # burst.
         self._first_left_s = self._last_burst_s = -math.inf
         self._is_short = False
 
     def on_timed_out(self, now_s: float, *, served_s: float = 0.0, gone_s: float = 0.0) -> None:
         """Count a client that gave up waiting, and closed its connection ``gone_s`` seconds ago.
 
-        ``served_s`` is the time from its connect to the start of that wait. A connection that was
-        in use for STORM_S or longer is not counted. It is no retry, and its application may simply
-        have been stopped.
+        ``served_s`` is how long the client had been connected before it began to wait. If that is
+        STORM_S or longer, the client is not counted: a retry storm consists of new connections, and
+        an old one may have closed simply because its application was stopped.
         """
         if served_s >= STORM_S:
             return
@@ -72,7 +73,9 @@ class ListenQueues:
         """Restore the queues' length once the storm is over. Called periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:
             self._is_short = False
-            self._last_burst_s = now_s  # if the storm returns, it counts as the same series
+            # Keep the series of bursts open, so that the queues are shortened again promptly if the
+            # storm returns.
+            self._last_burst_s = now_s
             self._listen(self._backlog)
 
     def _listen(self, backlog: int) -> None:

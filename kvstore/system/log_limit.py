@@ -19,8 +19,10 @@ INTERVAL_S: Final = 10.0
 
 @dataclass(slots=True)
 class _Kind:
-    paid_until_s: float  # each logged line moves this time forward by INTERVAL_S
-    omitted_count: int = 0  # since the last line
+    # The state of the token bucket. Each logged line moves this time forward by INTERVAL_S, and
+    # lines are dropped while it is about BURST_LINES intervals ahead of the clock.
+    paid_until_s: float
+    omitted_count: int = 0  # how many lines of this kind were dropped since one was last logged
     last_omitted: logging.LogRecord | None = None
 
 

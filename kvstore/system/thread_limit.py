@@ -21,9 +21,10 @@ from kvstore.settings import cgroups
 from raft.util.clock import REAL_CLOCK, Clock
 
 RESERVE_MAX: Final = 128
-RESERVE_SHARE: Final = 1 / 4  # under a small limit, reserve only this share of it
-# While this many tasks are free, the count of other processes' tasks is cached until the next
-# refresh.
+# This fraction of the thread limit is reserved for the node's own work, up to RESERVE_MAX threads.
+RESERVE_SHARE: Final = 1 / 4
+# Reading a cgroup's task count for each new connection is slow. So while at least this many tasks
+# (threads or processes) are free, a cached count of the other processes' tasks is used.
 AMPLE_TASKS: Final = 1024
 REFRESH_S: Final = 1.0  # how often the limits are read again, since they can change
 
@@ -48,7 +49,8 @@ class TaskLimit:
         # process's own threads are counted instead.
         self._limits: list[tuple[int, Path | None]] = []
         self._read_s = -math.inf
-        # For each of those files, the number of tasks that belong to other processes.
+        # For each cgroup file in ``_limits``, how many of the tasks that it counts belong to other
+        # processes.
         self._foreign_counts: dict[Path, int] = {}
 
     def lowest(self) -> int | None:
@@ -56,7 +58,11 @@ class TaskLimit:
         return min((limit for limit, _ in self._current_limits()), default=None)
 
     def allows_thread(self, reserve_share: float = 1.0, count: int = 1) -> bool:
-        """Return whether ``count`` more threads would leave this share of the reserve unused."""
+        """Return whether ``count`` more threads may be started.
+
+        The last threads under each limit are reserved for the node's own work. ``reserve_share`` is
+        the fraction of that reserve that must stay free.
+        """
         for limit, counter in self._current_limits():
             used = self._used_tasks(counter, limit - count)
             if (
