@@ -19,8 +19,9 @@ _ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(_
 _INSTALLED_MANUAL: Final = os.path.join(_ROOT, "kvstore", "manual")
 # The directory with README.md and docs/.
 MANUAL_ROOT: Final = _INSTALLED_MANUAL if os.path.isdir(_INSTALLED_MANUAL) else _ROOT
-# Check the program's name too, because after `pip install -e .` the installed commands also run
-# from the checkout.
+# Whether messages should name the scripts of a source checkout instead of the installed commands.
+# The program's name is checked too, because after `pip install -e .` those commands run from the
+# checkout.
 _RUNS_FROM_CLONE: Final = os.path.exists(os.path.join(_ROOT, "docs/QUICKSTART.md")) and (
     os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
 )
@@ -91,9 +92,10 @@ _uses_action_flag = False  # set by the main thread of kv-cluster, before it sta
 
 @contextmanager
 def action_flag_spelling(is_used: bool) -> Iterator[None]:
-    """Make hints use the spelling ``--action ACTION`` within this context, if ``is_used``.
+    """Within this context, make hints show ``kv-cluster --action start``, if ``is_used``.
 
-    The caller sets this if the user typed that spelling, because scripts may parse the hints.
+    The default is ``kv-cluster start``. A user who typed ``--action`` gets hints in the same form,
+    because that user's scripts may parse them.
     """
     global _uses_action_flag
     _uses_action_flag = is_used
