@@ -54,7 +54,7 @@ __all__ = ["KVStoreClient", "main"]
 CALL_TIMEOUT_S: Final = 10.0
 LOAD_TIMEOUT_S: Final = 30.0  # enough for a failover by time-out (5-8 s) in the middle of a batch
 SETTLE_TIMEOUT_S: Final = 30.0  # for the secondaries to catch up, or to elect a primary
-EXIT_INTERRUPTED: Final = 130  # by shell convention
+EXIT_INTERRUPTED: Final = 130  # the shell's usual exit status after Ctrl-C
 START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --endpoints HOST:PORT,..."
@@ -103,7 +103,7 @@ def temporary_key_prefix(client: KVStoreClient) -> Iterator[str]:
 
 
 def demo_basic(client: KVStoreClient) -> None:
-    """Values by key: store, read, count, compare and set, expire, delete."""
+    """Demonstrate the basic operations: set, get, count, compare-and-set, expire and delete."""
     with temporary_key_prefix(client) as prefix:
         name, visits, session = prefix + "name", prefix + "visits", prefix + "session"
 
@@ -146,7 +146,7 @@ def demo_basic(client: KVStoreClient) -> None:
 
 
 def demo_collections(client: KVStoreClient) -> None:
-    """A session, a queue, a leaderboard and a log: values that change in part."""
+    """Demonstrate the collection types: a hash, a list, a set, a sorted set and a stream."""
     with temporary_key_prefix(client) as prefix:
         say("A hash is a dict: here a session, which ends after half an hour")
         session = client.hash_at(prefix + "session")
@@ -180,7 +180,7 @@ def demo_collections(client: KVStoreClient) -> None:
 
 
 def demo_json(client: KVStoreClient) -> None:
-    """Any JSON value comes back as it was, with its type."""
+    """Demonstrate that any JSON value is read back unchanged, including its type."""
     samples: dict[str, JSONValue] = {
         "text": "plain text",
         "text of digits": "42",

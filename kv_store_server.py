@@ -320,8 +320,9 @@ class Server:
         )
         self._file_users = start_checks.check_restore_and_users(settings, identity)
         self._admin_client = AdminClient(identity, self._boot_id, self._auth)
-        # Other nodes learn from the log that peer authentication is required. A witness does not
-        # apply the log, and a new node has none yet, so both require it from the start.
+        # A node normally learns from a log entry that peers must authenticate. A witness (a voter
+        # that stores no keys) never applies the log, and a new node has no log yet. So both require
+        # authentication from the start.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._auth_policy.require()
         # The ports.
@@ -469,7 +470,8 @@ class Server:
         try:
             with report_load_progress(directory, self._clock, _exit_if_stopped) as progress:
                 return StoreMachine(self._state, self._clock, progress)
-        except SystemExit:  # A stop does not wait for minutes until the load is complete.
+        # A stop signal interrupts the load with SystemExit, because loading can take minutes.
+        except SystemExit:
             self._clients.remove_unix_socket()
             raise
 
@@ -524,13 +526,13 @@ class Server:
         return self._exit_status
 
     def _await_users(self) -> bool:
-        """Wait until the ACL users are ready (see ``UserFiles``), and admit no client until then.
+        """Keep clients out until the ACL users are set up (see ``UserFiles``).
 
         Returns False if a stop signal arrives first.
         """
         settings = self._settings
-        # A single node is ready in a moment, so let its first clients wait instead of refusing
-        # them.
+        # A standalone node needs only a moment to set up its users. Leave early clients waiting in
+        # the listen queue for that long, instead of answering them with an error.
         grace = RealDeadline(SINGLE_NODE_GRACE_S if settings.redis.is_single_node else 0.0)
         while (reason := self._user_files.prepare()) and grace.left_s:
             time.sleep(CATCH_UP_POLL_S)

@@ -33,7 +33,7 @@ class KVError(Exception):
 
     code: ClassVar[str] = "BAD_REQUEST"
     resp_code: str = "ERR"
-    # True: certainly not done. False: it may have been done, or may be done later.
+    # True if the request has certainly not taken effect. False if it may have, or may still do so.
     definite: ClassVar[bool] = True
     # True: the same request may succeed later or elsewhere, and sending it again is safe.
     retryable: ClassVar[bool] = False
@@ -105,7 +105,10 @@ class NotPrimaryError(KVError):
 
 
 class WitnessError(NotPrimaryError):
-    """NotPrimaryError from a witness. Clients see it as an ordinary NotPrimaryError."""
+    """The redirect to the primary that a witness, a voter that stores no keys, sends to clients.
+
+    Clients see it as an ordinary NotPrimaryError.
+    """
 
     def __init__(self, node_id: str, host: str, port: int) -> None:
         super().__init__(node_id, host, port)
@@ -142,10 +145,10 @@ class NoPrimaryError(KVError):
 
 
 class StaleAdmissionError(NoPrimaryError):
-    """The request was not executed, because users changed or a pause began after its admission.
+    """The request was not executed: the ACL changed, or a CLIENT PAUSE began, after it was checked.
 
-    The server normally admits the request again by itself. A client sees this error only if part of
-    its pipeline has already executed, or after many attempts.
+    The server normally checks the request again and retries it by itself. A client sees this error
+    only if part of its pipeline has already executed, or after many attempts.
     """
 
     def __init__(
@@ -179,8 +182,8 @@ class BusyError(KVError):
 class NoSessionError(KVError):
     """The client session does not exist or has ended. This attempt was not executed.
 
-    Whether an earlier attempt with the same serial was executed is unknown, because that record was
-    deleted with the session. Source: thesis 6.3.
+    Whether an earlier attempt at the same command was executed is unknown, because only the session
+    remembered that. Source: Raft thesis, section 6.3.
     """
 
     code = "NO_SESSION"
@@ -188,7 +191,7 @@ class NoSessionError(KVError):
 
 
 class SerialReusedError(KVError):
-    """The client session has already used this serial for another command. Nothing was done."""
+    """The session has already used this serial number for another command. Nothing was done."""
 
     code = "SERIAL_REUSED"
     resp_code = "SERIALREUSED"
@@ -199,8 +202,8 @@ class AccessError(KVError):
 
     code = "AUTH"
     resp_code = "NOAUTH"
-    # The node's peer port, or 0. The plain-text protocol includes it in the error, so that another
-    # node can send its request to that port, which needs no password.
+    # This node's port for other nodes, or 0. A node that has connected to the client port by
+    # mistake finds it in the plain-text error, and can repeat its request there without a password.
     peer_port: int = 0
 
 
@@ -244,7 +247,7 @@ class OutcomeUnknownError(KVError):
 
 
 class AnswerForgottenError(OutcomeUnknownError):
-    """The session no longer has the reply for this serial. This attempt was not executed.
+    """A retried command was not executed, and its session no longer has the original reply.
 
     Either the client has already confirmed that it received the reply, or an earlier attempt
     executed the write and its reply was too large to keep.

@@ -15,8 +15,8 @@ PROGRAMS = (
     *("kv_store_server.py", "cluster_manager.py", "example_client.py", "test_replication.py"),
     *("kv-store-server", "kv-cluster", "kv-client", "kv-proxy"),  # as pip installs them
 )
-# Unrelated packages have these names too. Ours is recognized by the first characters of its
-# ``__init__.py``.
+# Our packages whose names unrelated packages use too. Each maps to the first characters of our
+# ``__init__.py``, by which our package is recognized.
 PACKAGES = {"raft": '"""Raft: a state'}
 PACKAGES_OF_TOOLS = ("psutil", "rich")
 # The top-level names that this project installs. On PyPI these names are unclaimed or belong to
@@ -38,7 +38,8 @@ def check_python() -> None:
         import gc
 
         install_startup_excepthook()
-        # Skip the garbage collection at exit, which takes a fifth of a short run.
+        # Skip the garbage collection at exit. For a short command, it would take a fifth of the run
+        # time.
         atexit.register(gc.freeze)
     if sys.version_info < (3, 11):  # noqa: UP036
         version = ".".join(map(str, sys.version_info[:3]))
@@ -92,7 +93,8 @@ def explain_import_error(error: ImportError) -> str:
     """Return advice if the import failed because of the installation; "" if it may be a bug."""
     if error.name is None:
         return str(error)  # the message is already an explanation
-    # Imported here, so that a program that needs only the errors loads little.
+    # Import these only when needed, because every ``import kvstore`` loads this module and should
+    # be fast.
     import traceback
     from importlib.util import find_spec
 
