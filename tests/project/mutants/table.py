@@ -52,8 +52,9 @@ MUTANTS: Final = (
         "partial-request-is-not-watched",
         "a resting client that sends part of a request stays unmarked, and may stall for ever",
         "kvstore/connections/connection.py",
-        "            self._mark_active()  # a partial request changes no state, but may stall\n",
-        "",
+        "            self._mark_active()\n"
+        "            if self._may_await_rest and self._try_reserve(len(data)):\n",
+        "            if self._may_await_rest and self._try_reserve(len(data)):\n",
         "tests/kvstore/connections/test_client_timeouts.py::test_previously_idle_client_that_stalls_mid_request_is_disconnected",
     ),
     Mutant(
@@ -582,9 +583,8 @@ MUTANTS: Final = (
         "majority-enough-after-a-start",
         "a server that has just started, and may have forgotten who leads, stands by a majority",
         "raft/core/consensus.py",
-        "        if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):\n"
-        "            return  # a leader may live; all are asked again soon\n",
-        "",
+        "        if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):\n",
+        "        if False:\n",
         "tests/raft/core/test_thesis_rules.py::test_majority_that_has_just_started_does_not_depose_a_leader_that_lives",
     ),
     Mutant(
@@ -1698,7 +1698,9 @@ MUTANTS: Final = (
         "a read between two commands of an entry sets the time for the second one",
         "kvstore/state/store.py",
         "        for (envelope, argv), function in zip(writes, functions, strict=True):\n"
-        "            context.now_ms = now_ms  # a read may have come between two steps\n",
+        "            # Set the time again for each command. The caller may have run a read, with its own\n"
+        "            # clock, while this generator was suspended.\n"
+        "            context.now_ms = now_ms\n",
         "        context.now_ms = now_ms\n"
         "        for (envelope, argv), function in zip(writes, functions, strict=True):\n",
         "tests/kvstore/state/test_levels.py::test_all_commands_of_an_entry_use_its_timestamp_despite_interleaved_reads",
@@ -1815,7 +1817,7 @@ MUTANTS: Final = (
         "long-command-at-its-first-time",
         "a long write says when it set out, so its key ends too early",
         "raft/requests/chunked_writes.py",
-        "        pending.commands, pending.needs_timestamp = rest, True  # it will be later by then\n",
+        "        pending.commands, pending.needs_timestamp = rest, True\n",
         "        pending.commands = rest\n",
         "tests/raft/requests/test_chunked_writes.py::test_chunked_command_is_timestamped_when_its_last_chunk_is_sent",
     ),
@@ -1981,7 +1983,7 @@ MUTANTS: Final = (
         "time-of-the-first-try",
         "a write that is proposed again says when its client had asked, so its key ends too early",
         "raft/requests/pending_writes.py",
-        "        pending.needs_timestamp = True  # its timestamp is stale by now\n",
+        "        pending.needs_timestamp = True  # the write has waited, so it gets a fresh timestamp\n",
         "",
         "tests/raft/requests/test_pending_writes.py::test_requeued_write_gets_a_new_timestamp",
     ),
@@ -2205,7 +2207,7 @@ MUTANTS: Final = (
         "replica-offset-guessed",
         "a node that does not know the offset of the stream for replicas begins at 0",
         "kvstore/state/replica_stream.py",
-        "    elif not mark:  # a heartbeat begins none: this node does not know the offset\n",
+        "    elif not mark:\n",
         "    else:\n",
         "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_without_the_replication_offset_starts_no_stream_on_a_heartbeat",
     ),
