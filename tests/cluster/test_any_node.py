@@ -42,6 +42,8 @@ def test_key_set_at_a_secondary_expires_after_its_ttl(trio: Cluster) -> None:
     with trio.resp(trio.secondaries()[0]) as client:
         client.ask("SET", "k", "v", "PX", "100000")
         assert 90_000 < int(str(client.ask("PTTL", "k"))) <= 100_000
+        assert client.ask("SET", "brief", "v", "PX", "50") == "OK"
+        trio.eventually(lambda: client.ask("GET", "brief") is None, "the key expires")
 
 
 def test_client_pause_at_one_node_blocks_writes_at_other_nodes(trio: Cluster) -> None:

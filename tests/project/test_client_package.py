@@ -181,7 +181,7 @@ def test_client_wheel_built_from_the_sdist_has_the_same_files(
         assert sorted(one.namelist()) == sorted(other.namelist())
 
 
-def test_client_package_survives_uninstalling_the_server_package(
+def test_client_and_server_packages_each_survive_uninstalling_the_other(
     source: Path, wheel: Path, environment: Environment, tmp_path: Path
 ) -> None:
     """This comes after the tests of the script ``kv-proxy``, which pip deletes with either."""
@@ -196,6 +196,10 @@ def test_client_package_survives_uninstalling_the_server_package(
     assert "kv_store_redis" in environment.run(IMPORT)
     module = (environment.python, "-m", "kvstore.proxy", "--help")
     assert "usage: kv-proxy" in run_program(module, tmp_path, {})
+
+    environment.pip("install", "--no-deps", "--no-compile", server)
+    environment.pip("uninstall", "--yes", "kv-store-redis")
+    assert "kv_store_redis" not in environment.run(f"import kvstore.testing; {IMPORT}")
 
 
 def test_client_package_has_the_same_requirements_as_the_servers_redis_extra() -> None:

@@ -210,10 +210,13 @@ def test_client_runs_no_command_of_a_transaction_if_multi_is_denied(
     assert client.get("k") is None
 
 
-def test_client_sends_no_request_for_an_empty_list_of_keys(client: KVStoreClient) -> None:
+def test_client_sends_no_request_for_an_empty_list_of_keys(
+    cluster: FakeCluster, client: KVStoreClient
+) -> None:
     """As after ``delete(*client.keys("old:*"))``."""
     assert (client.delete(), client.exists(), client.mget([])) == (0, 0, [])
     client.mset({})
+    assert not cluster.received
 
 
 def test_client_accepts_bytes_and_numbers_as_keys(client: KVStoreClient) -> None:

@@ -149,7 +149,9 @@ def test_demo_suggests_a_ca_file_and_not_a_password_if_the_nodes_require_tls(
     monkeypatch.setattr(cluster, "answer", lambda *_: refusal)
 
     assert run(cluster, "--demo", "basic") == 1
-    assert "use rediss://. Set KV_TLS_CA to the file with" in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert "use rediss://. Set KV_TLS_CA to the file with" in error
+    assert "KV_PASSWORD" not in error
 
 
 def test_prompt_says_why_it_cannot_connect_to_any_node(
@@ -378,7 +380,6 @@ def test_auth_at_the_prompt_applies_to_every_node(cluster: FakeCluster, capsys) 
 def test_select_at_the_prompt_shows_the_database_number_in_the_prompt(
     cluster: FakeCluster, monkeypatch
 ) -> None:
-    """For one connection only, a failover would silently lead back to database 0."""
     prompts: list[str] = []
     output: list[str] = []
 
@@ -395,6 +396,32 @@ def test_select_at_the_prompt_shows_the_database_number_in_the_prompt(
 
     assert prompts == ["kv> ", "kv[3]> ", "kv[3]> ", "kv> "]
     assert "not an integer" in output[1]
+
+
+def test_select_at_the_prompt_also_applies_to_new_connections(
+    cluster: FakeCluster, monkeypatch
+) -> None:
+    """For one connection only, a failover would silently lead back to database 0."""
+    requests: list[list[bytes]] = []
+    answer = cluster.answer
+
+    def record(node, argv: list[bytes]):
+        requests.append(argv)
+        return answer(node, argv)
+
+    def typed(say: object, text: Callable[[], str]) -> Iterator[str]:
+        yield "SELECT 3"
+        requests.clear()
+        cluster.nodes[0].kill()
+        cluster.primary = cluster.nodes[1]
+        yield "GET k"
+
+    monkeypatch.setattr(cluster, "answer", record)
+    monkeypatch.setattr(repl, "lines_from_terminal", typed)
+    with KVStoreClient(cluster.addresses) as client:
+        repl.interact(client, None, lambda _: None)
+
+    assert requests.index([b"SELECT", b"3"]) < requests.index([b"GET", b"k"])
 
 
 @pytest.mark.parametrize(
@@ -1007,7 +1034,7 @@ def test_loader_says_to_delete_a_damaged_progress_file(tmp_path: Path, load, pro
     """The loader does not guess what was stored."""
     (tmp_path / "data.jsonl.progress").write_text(progress)
 
-    assert "data.jsonl.progress" in load(*pairs(1), exit_status=1)
+    assert "data.jsonl.progress is damaged: delete it" in load(*pairs(1), exit_status=1)
 
 
 @pytest.mark.parametrize("differs", ["digest", "file", "cluster"])

@@ -91,6 +91,11 @@ def test_exception_in_a_lock_block_propagates_after_the_lock_is_released(
     client: KVStoreClient,
 ) -> None:
     with pytest.raises(ZeroDivisionError), client.lock("report"):
+        raise ZeroDivisionError
+    assert not client.exists("report")
+
+    # If the lock was lost meanwhile, LockLostError does not hide the exception.
+    with pytest.raises(ZeroDivisionError), client.lock("report"):
         client.delete("report")
         raise ZeroDivisionError
 

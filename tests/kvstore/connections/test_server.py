@@ -169,6 +169,8 @@ def test_node_bound_to_an_ipv6_address_accepts_clients_and_peers(start: Start) -
     start("--host=::1", f"--join=[::1]:{port}", port=port).await_output("serving")
 
     assert ask(("::1", port), "SET k 1")["status"] == "OK"
+    (member,) = ask(("::1", port), "CLUSTER")["members"]
+    socket.create_connection(("::1", member["peer_port"]), WAIT_TIMEOUT_S).close()
 
 
 def _tool(name: str) -> str:
@@ -371,6 +373,8 @@ def test_low_file_descriptor_limit_reduces_maxclients(start: Start) -> None:
     node.serves()
 
     assert "--max-clients is 12 instead of 10000" in node.output
+    with redis.Redis(*node.address, decode_responses=True) as client:
+        assert client.config_get("maxclients") == {"maxclients": "12"}
 
 
 # ---- Limits ------------------------------------------------------------------------------------

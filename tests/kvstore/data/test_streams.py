@@ -122,6 +122,9 @@ def test_stream_entries_added_counter_can_exceed_the_signed_64_bit_maximum() -> 
     for number in range(6, 9):
         write(store, b"XADD", b"a", b"%d-1" % number, b"field", b"x")
         write(store, b"XDEL", b"a", b"%d-1" % number)
+    info = read_one(store, b"XINFO STREAM a".split(), NOW)
+    assert isinstance(info, dict)
+    assert info[b"entries-added"] == 2**63 + 2
     stream = encode_dump(StreamValue([], 5 << 64, 0, 2**63, []))
 
     assert write(store, b"RESTORE", b"b", b"0", stream) is OK

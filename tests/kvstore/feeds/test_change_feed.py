@@ -235,6 +235,7 @@ def test_watcher_that_falls_behind_the_change_history_is_cut_off(
         while (answer := follower.answer()) is not None and "key" in answer:
             keys.append(answer["key"])
         assert keys == [f"k{number}" for number in range(len(keys))]
+        assert len(keys) < 3 * RECENT_BYTES_MAX // BIG, "the feed has ended early"
 
 
 def test_change_history_keeps_the_latest_write_even_above_its_size_limit() -> None:

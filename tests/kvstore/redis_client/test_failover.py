@@ -158,12 +158,13 @@ def test_long_pipeline_takes_effect_once_despite_a_lost_reply(connect, url, prox
     assert pipeline.echo("last").execute() == [*range(1, 2101), b"last"]
 
 
-def test_pipeline_of_large_requests_is_split_into_batches(connect, url, direct):
+def test_pipeline_of_large_requests_is_split_into_batches(connect, url, proxy):
     pipeline = connect(url).pipeline(False)
     for _ in range(8):
         pipeline.append("text", b"x" * 500_000)
 
     assert pipeline.execute()[-1] == 4_000_000
+    assert b"".join(proxy.received).count(b"$5\r\nBATCH\r\n") > 1
 
 
 def test_retried_write_returns_its_original_error_reply(r, proxy, direct):

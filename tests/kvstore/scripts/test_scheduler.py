@@ -806,8 +806,11 @@ def test_script_publishes_after_its_writes(connect: Connect, node: PromptNode) -
     client = connect()
     change = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'changes', KEYS[1])"
 
-    assert client.eval(change, 1, "a") == 0
-    assert listener.get_message(timeout=30)["data"] == b"a"
+    with ThreadPoolExecutor(1) as threads:
+        changing = threads.submit(connect().eval, change, 1, "a")
+        assert listener.get_message(timeout=30)["data"] == b"a"
+        assert node.store.keys.get(b"a") == b"1"
+        assert changing.result() == 0
     assert client.eval("return redis.call('PUBLISH', 'changes', 'alone')", 0) == 0
     assert listener.get_message(timeout=30)["data"] == b"alone"
     for refused in (f"{change} .. nil", "redis.call('PUBLISH', 'changes') return 1"):

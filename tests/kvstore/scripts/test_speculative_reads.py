@@ -406,10 +406,12 @@ def test_scripts_that_wait_at_a_secondary_share_a_batch(
 
 @pytest.mark.slow
 def test_secondary_splits_scripts_with_large_replies_into_several_batches(
-    server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
+    server: TCPServer, forwarded: SimpleQueue[ScriptRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = b"return string.rep('x', %d)" % (SCRIPT_BATCH_BYTES_MAX // 4)
     ends: SimpleQueue[Outcome] = SimpleQueue()
+    scripts = server.service.scripts
+    monkeypatch.setattr(scripts, "_on_results", on_results := Mock(wraps=scripts._on_results))
 
     server.service.speculative_runner.submit(
         [script_request_of(server, code, ends) for _ in range(20)]
@@ -418,6 +420,7 @@ def test_secondary_splits_scripts_with_large_replies_into_several_batches(
 
     assert all(isinstance(end, list) for end in found)
     assert forwarded.empty()
+    assert on_results.call_count > 1
 
 
 @pytest.mark.slow

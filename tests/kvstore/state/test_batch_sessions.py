@@ -112,6 +112,7 @@ def test_batch_with_a_far_future_timestamp_opens_no_session():
 
     assert node.do("INCR n", batch=2 * BATCH_SESSION_TTL_MS * 10**6) == "RESUME"
     assert len(node.store.sessions.batches) == 0
+    assert node.do("INCR n") == 1, "an ordinary batch is still accepted"
 
 
 def test_cached_session_replies_do_not_affect_the_state_hash(monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import tracemalloc
 from itertools import pairwise
 
 import pytest
@@ -115,8 +116,15 @@ def test_random_entry_payload_decodes_to_commands_or_raises_value_error(data: by
 )
 def test_entry_payload_with_huge_counts_is_rejected_without_allocating(data: bytes) -> None:
     """A count is held against the length before anything is made of it."""
-    with pytest.raises(ValueError, match="cut short"):
-        decode_payload(data)
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="cut short"):
+            decode_payload(data)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 1 << 20
 
 
 def test_entry_payload_in_a_newer_format_is_rejected() -> None:

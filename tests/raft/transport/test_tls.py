@@ -139,17 +139,19 @@ def test_tls_server_refuses_a_client_certificate_of_another_authority(
     other = Certificates(make_certificates(tmp_path))
     ours, theirs = socket.socketpair()
     server = TlsSocket(ours, Certificates(files).server_context())
-    client = TlsSocket(theirs, other.client_context(), hostname="127.0.0.1")
+    context = other.client_context()
+    context.load_verify_locations(files.authority)  # so that only the server has a reason to refuse
+    client = TlsSocket(theirs, context, hostname="127.0.0.1")
     with closing(server), closing(client):
 
-        def refuse() -> None:
+        def call() -> None:
             with suppress(OSError):
-                server.handshake(TIMEOUT_S)
+                client.handshake(TIMEOUT_S)
 
-        thread = threading.Thread(target=refuse)
+        thread = threading.Thread(target=call)
         thread.start()
-        with pytest.raises(ssl.SSLError):
-            client.handshake(TIMEOUT_S)
+        with pytest.raises(ssl.SSLCertVerificationError):
+            server.handshake(TIMEOUT_S)
         thread.join()
 
 
