@@ -180,8 +180,9 @@ def test_publish_inside_a_transaction_reaches_subscribers(
 
     client.send_lines("MULTI", "SET k v", "PUBLISH a k", "GET k", "EXEC")
 
-    client.expect("+OK +QUEUED +QUEUED +QUEUED *3 +OK :1 $1 v")
     subscriber.expect("*3 $7 message $1 a $1 k")
+    assert node.store.keys.get(b"k") == b"v", "the write precedes the message"
+    client.expect("+OK +QUEUED +QUEUED +QUEUED *3 +OK :1 $1 v")
 
 
 @pytest.mark.slow

@@ -304,6 +304,20 @@ def test_restarted_node_does_not_reuse_its_cluster_query_numbers(wire: Wire) -> 
     assert abs(former - present) > 1000
 
 
+def test_restarted_node_ignores_the_answer_to_a_query_from_before_its_restart(
+    wire: Wire, question: type[ClusterQuery]
+) -> None:
+    name, asked = question("NAME", _name), {"node3": "node3"}
+    wire.hung.add("node3")
+    wire.nodes["node1"]._send_query(name, [b"former"], {**asked})
+    restarted = wire.nodes["node1"] = wire._make("node1")
+    pending = restarted._send_query(name, [b"present"], {**asked})
+
+    wire.resume()
+
+    assert [*map(list, restarted._receive_answers(pending))] == [[b"node3", b"present"]]
+
+
 def test_malformed_cluster_query_does_not_block_the_next_one(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
