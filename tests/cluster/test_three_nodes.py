@@ -9,7 +9,7 @@ import time
 import pytest
 
 from kvstore.commands.registry import crc16_slot
-from kvstore.errors import NoPrimaryError, NotPrimaryError, OutcomeUnknownError
+from kvstore.errors import NoPrimaryError, OutcomeUnknownError
 from kvstore.protocol.resp import encode_request
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 
@@ -96,9 +96,7 @@ def test_command_sent_during_an_election_waits_for_the_new_primary(
 
         reply = connection.ask("SET", "held", "1")
 
-    assert reply == "OK" or isinstance(reply, NotPrimaryError), reply
-    if isinstance(reply, NotPrimaryError):
-        assert (reply.host, reply.port) != trio.address(old)
+    assert reply == "OK"
 
 
 def _follows(cluster: Cluster, node_id: str, primary: str) -> bool:
