@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands.registry import has_write_subcommand, keys_of, lookup, wait_ms
+from kvstore.data.stream.stream_commands import parse_xread
 from kvstore.errors import (
     AnswerForgottenError,
     BadRequestError,
@@ -241,6 +242,14 @@ def _block_time_s(argv: list[bytes]) -> float:
     return 0.0 if duration_ms is None else (duration_ms / 1000 or BLOCK_FOREVER_S)
 
 
+def _has_noack(argv: list[bytes]) -> bool:
+    """Whether an XREADGROUP has the option NOACK."""
+    try:
+        return parse_xread(argv).no_ack
+    except BadRequestError:
+        return False
+
+
 def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     """Return how a request may be retried, as a tuple of four values.
 
@@ -265,6 +274,10 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     # Retry a blocking command such as BLPOP like a read. If the server knows that its reply did not
     # reach the client, it puts the popped element back.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
+    if wait_s and spec.name == "XREADGROUP" and _has_noack(argv):
+        # The entries of a lost reply are in no pending list, so a retry would skip them. A session
+        # does not help, because a command can't block in one.
+        return False, False, False, wait_s
     reads |= wait_s > 0
     in_session = "write" in spec.flags and spec.name != "SESSION" and not reads
     return reads, in_session, reads or in_session, wait_s

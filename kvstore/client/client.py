@@ -6,8 +6,8 @@ cached first reply.
 Rule 2: reads and writes can therefore be retried safely, on another node and after a backoff, until
 they are answered or ``timeout_s`` has passed. This holds for a request that was refused (no
 connection, MOVED, CLUSTERDOWN, BUSY), and also for one that may have been applied (the connection
-broke after it was sent, or the node replied UNKNOWN). Scripts, PUBLISH and administrative commands
-have no serial, so they are retried only after a refusal.
+broke after it was sent, or the node replied UNKNOWN). Scripts, PUBLISH, administrative commands and
+a blocking XREADGROUP with NOACK have no serial, so they are retried only after a refusal.
 Rule 3: once an attempt may have been applied, the refusal of a later attempt proves nothing. Only
 the result of executing the command settles the outcome. If no result arrives in time, the caller
 gets ``OutcomeUnknownError``, and can read the key to find out.

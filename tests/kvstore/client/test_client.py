@@ -708,6 +708,25 @@ def test_client_does_not_resend_a_request_that_no_session_can_deduplicate(
     assert cluster.done[request_[0]] == 1
 
 
+def test_client_does_not_resend_a_blocking_xreadgroup_with_noack(
+    cluster: FakeCluster, client: KVStoreClient
+) -> None:
+    """The entries of the lost reply are in no pending list, so a retry would skip them silently."""
+    read = partial(client.execute, "XREADGROUP", "GROUP", "g")
+    client.execute("XGROUP", "CREATE", "s", "g", "0", "MKSTREAM")
+    client.execute("XADD", "s", "1-1", "field", "x")
+    cluster.faults.append(Fault.DONE_AND_DROPPED)
+
+    with pytest.raises(OutcomeUnknownError):
+        read("me", "BLOCK", 10, "noack", "STREAMS", "s", ">")
+    assert cluster.done["XREADGROUP"] == 1
+
+    # Without the option it is still resent, whatever the consumer's name is.
+    cluster.faults.append(Fault.DONE_AND_DROPPED)
+    read("NOACK", "BLOCK", 10, "STREAMS", "s", ">")
+    assert cluster.done["XREADGROUP"] == 3
+
+
 def test_client_retries_at_the_same_primary_after_a_busy_error(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
