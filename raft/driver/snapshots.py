@@ -266,7 +266,9 @@ class Snapshotter:
             self._due.notify()
 
     def _is_pinned_locked(self, member_id: MemberId) -> bool:
-        _, installed_s = self._installed.get(member_id, (0, 0.0))
+        if member_id not in self._installed:
+            return False
+        _, installed_s = self._installed[member_id]
         return self._clock.now_s() - installed_s < PINNED_AFTER_S
 
     def progress(self) -> dict[MemberId, float]:

@@ -162,6 +162,20 @@ def test_follower_that_needs_back_to_back_snapshots_is_reported_as_too_slow(
     assert "can't keep up" in caplog.text
 
 
+def test_first_snapshot_soon_after_boot_does_not_report_the_follower_as_too_slow(
+    kept: SnapshotterHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The monotonic clock starts near 0 when the machine boots."""
+    members = Membership((Member("follower", "node2", "127.0.0.1", 1, 2, voter=True),))
+    kept.clock.skip(snapshots.PINNED_AFTER_S / 2 - kept.clock.now_s())
+    kept.snapshotter.set_leader_term(1)
+
+    kept.snapshotter.request_snapshot("follower", 0)
+
+    assert kept.snapshotter.left_behind(members) == ()
+    assert "can't keep up" not in caplog.text
+
+
 def test_log_compaction_pauses_briefly_after_a_follower_installs_a_snapshot(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
