@@ -140,9 +140,8 @@ class ChunkedWrites:
             self._write(pending)
             self.waiting.popleft()
             return
-        drops = [
-            chunks.drop_marker(self._failed_ids.popleft()) for _ in range(len(self._failed_ids))
-        ]
+        # Iterate over a copy, because a callback may add an id meanwhile.
+        drops = [chunks.drop_marker(write_id) for write_id in self._failed_ids.copy()]
         sent = PendingRequest(
             pending.term,
             self._deadline_s(len(write.chunk)),
@@ -152,6 +151,8 @@ class ChunkedWrites:
             admitted_index=pending.admitted_index,
         )
         self._write(sent)
+        for _ in drops:  # only now, because ``_write`` may refuse them
+            self._failed_ids.popleft()
         self._sent, self._is_chunk_done = sent, False
 
     def _on_chunk_done(self, sent: PendingRequest) -> None:

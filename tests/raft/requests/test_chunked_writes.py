@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from queue import SimpleQueue
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -144,6 +145,38 @@ def test_all_queued_chunked_writes_fail_when_one_chunk_times_out() -> None:
 
     assert [type(pending.error) for pending in writes.advance()] == [BusyError] * 3
     assert len(sent) == 1
+
+
+def test_chunks_of_a_failed_write_are_discarded_even_if_the_next_write_is_refused() -> None:
+    """Otherwise all nodes would keep them until the leader takes the write for stalled."""
+    write = Mock()
+    writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), write, lambda size_bytes: 0.0)
+
+    def add_write() -> None:
+        writes.add(PendingRequest(1, 0.0, lambda _: None, [LONG]))
+
+    def apply_chunk() -> PendingRequest:
+        sent: PendingRequest = write.call_args.args[0]
+        sent.results = [chunks.ChunkOutcome.KEPT]
+        sent.finish()
+        return sent
+
+    add_write()
+    drop = chunks.drop_marker(writes.waiting[0].write_id)
+    assert not writes.advance()
+    apply_chunk()
+    write.side_effect = BusyError("refused")
+    writes.advance()[0].finish()  # fails with one chunk applied
+    add_write()
+    writes.advance()[0].finish()  # fails before its first chunk
+
+    write.side_effect = None
+    add_write()
+
+    assert not writes.advance()
+    assert drop in apply_chunk().commands
+    assert not writes.advance()
+    assert drop not in apply_chunk().commands
 
 
 def test_follower_refuses_a_chunked_write_when_forwarding_is_off(trio: Trio) -> None:
