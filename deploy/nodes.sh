@@ -151,9 +151,10 @@ wait_for() {  # HOST
                 first_percent=$percent first_s=$SECONDS
             fi
         fi
-        # Only a new percentage of a step is progress. A node that begins again and again is stuck.
+        # Progress is a new percentage of a step, or a new number of applied entries. A node that begins again and again is stuck.
         mark="<${waiting%%\%*}>"
-        if [[ $waiting == *%* && $marks != *"$mark"* ]]; then
+        [[ $waiting != *"has applied"* ]] || mark="<${waiting%% of *}>"
+        if [[ ($waiting == *%* || $waiting == *"has applied"*) && $marks != *"$mark"* ]]; then
             marks+=$mark stalled_rounds=0
         fi
         [[ $waiting == "$said" ]] || echo "Still waiting: $waiting"
@@ -269,6 +270,8 @@ restore() {  # EXTRA_SETTING FILE HOST...
         "'journalctl -u kv-store' on a node shows its progress."
     # With these settings, a node that later loses its disk would need the file, or might restore it again.
     local cleanup="copy kv-store.toml to /etc/ on each node, and delete /srv/restore.kv there."
+    # A node that waits while another one restores the backup shows no progress of its own, so each gets an hour.
+    local STALLED_ROUNDS_MAX=360
     for host; do
         wait_for "$host" || fail "the restore has not finished. 'journalctl -u kv-store' on $host says why." \
             "If clients have written since, do not repeat this command: it starts from the backup again." \

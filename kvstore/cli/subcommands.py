@@ -162,7 +162,8 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     "stop": Subcommand(
         "Stop this machine's nodes, or one; the data stays",
         "The primary stops last. With NAME, a primary hands over first, and the node stays down "
-        "until start or restart, also under monitor. A node that takes longer than 10 s is killed.",
+        "until start or restart, also under monitor. After 10 s a node is killed, unless it is still "
+        "at work: then it gets up to 5 minutes, or --timeout.",
         ("stop", "stop node2"),
         {"--force": "With NAME: even if the cluster loses its majority.", **_LOCAL},
         "[NAME]",

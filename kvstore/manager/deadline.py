@@ -84,7 +84,9 @@ class Deadline:
             backlog = max(node.lag or 0, (node.commit_index or 0) - (node.applied_index or 0))
             if progress := long_step(status, node):
                 # A new primary begins the copy anew, which is no fault of the receiver.
-                self.extend_on_step(node.node_id, progress, attempt=status.primary)
+                # A node that restarts may load twice: its own state, and then a snapshot.
+                attempt = None if node.loading is not None else status.primary
+                self.extend_on_step(node.node_id, progress, attempt)
             elif node.unready_reason and backlog > 0:
                 self._extend_on_high((node.node_id, _APPLYING), -backlog)
 

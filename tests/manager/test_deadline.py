@@ -169,3 +169,15 @@ def test_stop_waits_for_a_node_that_works(
     stopper.terminate([Mock(node_id="node1")], lines.append)
 
     assert lines[-1] == last_line
+
+
+def test_load_of_a_snapshot_is_progress_after_the_load_of_the_own_state() -> None:
+    def loading_own_state(share: float) -> ClusterStatus:
+        status = cluster()
+        primary, restarted = status.nodes
+        return replace(status, nodes=[primary, replace(restarted, loading=share)])
+
+    own = map(loading_own_state, SHARES)
+    snapshot = (cluster(received=1.0, step=StepProgress("loading", share)) for share in SHARES)
+
+    assert Replay([*own, *snapshot, cluster(is_ready=True)]).await_ready().healthy
