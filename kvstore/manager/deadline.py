@@ -98,7 +98,9 @@ class Deadline:
             if progress := long_step(status, node):
                 # Track progress separately for each primary. A new primary restarts a snapshot
                 # transfer from 0 %, which does not mean that the receiver is stuck.
-                self.extend_on_step(node.node_id, progress, attempt=status.primary)
+                # A restarted node may also load twice: its own state, and then a snapshot.
+                attempt = None if node.loading is not None else status.primary
+                self.extend_on_step(node.node_id, progress, attempt)
             elif node.unready_reason and backlog > 0:
                 self._extend_on_high((node.node_id, _APPLYING), -backlog)
 
