@@ -173,11 +173,11 @@ class KVStoreClient:
     """A client of a cluster: JSON values under text keys. The rules are at the top of the module.
 
     ``nodes`` are addresses of the cluster: ``"host:port"``, or
-    ``"rediss://user:password@host:port/3"``. The default is the ports 6379 to 6381 of this host. At
-    least one of these nodes has to be alive at the first call, and the client learns the other
-    addresses from it. Behind NAT, give an address for each node. Unless a URL or ``login`` gives
-    them, the password and the TLS files are taken from the environment: see ``LOGIN_VARIABLES`` in
-    ``kvstore/client/login.py``.
+    ``"rediss://user:password@host:port/3"``. ``DEFAULT_NODES`` has the ports 6379 to 6381 of this
+    host. At least one of these nodes has to be alive at the first call, and the client learns the
+    other addresses from it. Behind NAT, give an address for each node. Unless a URL or ``login``
+    gives them, the password and the TLS files are taken from the environment: see
+    ``LOGIN_VARIABLES`` in ``kvstore/client/login.py``.
 
     ``timeout_s`` covers a whole call with all its attempts. Every method may raise
     ``NoPrimaryError`` (not done in time) or another error of ``kvstore.errors``. Writes may raise

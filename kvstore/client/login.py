@@ -41,8 +41,9 @@ class TlsFileError(AccessError):
 class Login:
     """A client's credentials, TLS files and database.
 
-    The password is given either directly or as ``password_file``. For TLS, ``authority`` is the CA
-    certificate, and ``certificate`` and ``key`` identify the client.
+    ``user`` logs in with ``password``, or with the content of ``password_file``. With
+    ``speaks_tls``, ``authority`` is the CA certificate, and ``certificate`` and ``key`` identify
+    the client.
     """
 
     user: str = ""
