@@ -71,6 +71,8 @@ _PAUSE_CHECK_STEPS: Final = 2000
 # with 1 MiB four times as long.
 _COMPACTION_STEP_BYTES: Final = 64 << 10
 
+Reload = Callable[[LoadProgress], KeyValueStore]
+
 
 class StateDb:
     """A node's state file: saves the state, loads it, and copies it for snapshots."""
@@ -101,9 +103,8 @@ class StateDb:
         self.compactions = Compactions(REAL_CLOCK)  # ``StoreMachine`` replaces it, to use its clock
         self._synchronous = f"PRAGMA synchronous = {'NORMAL' if fsync else 'OFF'}"
         # Guards the connection, and may be held for seconds during disk I/O. ``save`` takes the
-        # store's lock while it holds this one. So, to avoid a deadlock, a thread that holds the
-        # store's lock may call this class only while no save can run, as during the installation of
-        # a snapshot.
+        # store's lock while it holds this one. So, to avoid a deadlock, never call this class with
+        # the store's lock held.
         self._lock = threading.Lock()
         self._opened_directory = DirectorySyncHandle(directory)
         for name in ("new.db", "incoming.db", "outgoing.db"):
@@ -142,16 +143,26 @@ class StateDb:
             self.restored_store = None
             return self._read_header(), store
 
-    def reload(self, progress: LoadProgress | None = None) -> KeyValueStore:
-        """Load the saved keys again, without the integrity check that the file has already passed.
+    @contextmanager
+    def open_for_reload(self) -> Iterator[tuple[int, Reload]]:
+        """Yield the log index of the saved state, and a function that loads its keys again.
 
-        This needs no new file descriptor or thread. Raises StateDbError or OSError.
+        That function needs no lock, no new file descriptor and no thread. It skips the integrity
+        check, which the file has already passed. No save may run during the block. Raises
+        StateDbError or OSError.
         """
-        with self._locked() as connection:
+        with self._locked():
+            self._checkpoint()  # A save that failed may have left its commit in the -wal.
+            header = self._read_header()
+            connection = state_schema.connect(self._path, "mode=ro&immutable=1")
+
+        def reload(progress: LoadProgress) -> KeyValueStore:
             advice = state_schema.DAMAGED_STATE_ADVICE
-            return state_schema.load_rows(
-                connection, self._read_header(), self._path, advice, progress
-            )
+            with state_schema.translate_sqlite_errors(self._path):
+                return state_schema.load_rows(connection, header, self._path, advice, progress)
+
+        with closing(connection):
+            yield header.applied_index, reload
 
     def bytes_free(self) -> int:
         """How much the state's file may still grow, on its disk and under ``ulimit -f``."""

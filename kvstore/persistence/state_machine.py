@@ -20,7 +20,7 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -34,7 +34,7 @@ from kvstore.persistence.background_work import BackgroundWork, Compactions
 from kvstore.persistence.disk_budget import SAVE_COPIES
 from kvstore.persistence.saves import Saves
 from kvstore.persistence.snapshots import SnapshotReader, StateCopy
-from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_db import Reload, StateDb
 from kvstore.persistence.state_schema import LoadProgress, StateHeader
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
@@ -256,7 +256,7 @@ class StoreMachine(StateMachine):
     def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
         """Free all keys, then call ``load`` and switch to the store that it returns.
 
-        When ``load`` returns, the state file must hold the same state as the new store. If it
+        The state file must hold the same state as the new store before the next save. If ``load``
         raises, the store lock stays held: the node has no state, and must exit.
         """
         assert self._in_progress is None, "the rest of an entry would be lost"
@@ -499,20 +499,26 @@ class _IncomingSnapshot:
         # damaged. That needs the old state to be fully saved, and clients wait during both loads.
         # So after one damaged snapshot, verify the next one first: it probably comes from the same
         # damaged file.
-        if self._is_state_saved() and not machine.has_refused_snapshot:
-            machine.replace_store(self._load_or_go_back)
-        elif self._verify():
-            machine.replace_store(self._load_verified)
+        with ExitStack() as stack:
+            reload = None if machine.has_refused_snapshot else self._prepare_reload(stack)
+            if reload is not None:
+                machine.replace_store(partial(self._load_or_go_back, reload))
+            elif self._verify():
+                machine.replace_store(lambda: self._file.load(self._begin_step("loading")))
         machine.has_refused_snapshot = bool(self._damage)
         if self._damage:
             raise SnapshotRefusedError(self._damage)
+        # The file is replaced after the store lock is released, because that takes the file's lock.
+        # Until then the node applies and saves nothing, so a crash leaves its old state and log.
+        self._file.install()
 
-    def _is_state_saved(self) -> bool:
-        """Whether the state file includes all applied entries, so the state can be reloaded."""
+    def _prepare_reload(self, stack: ExitStack) -> Reload | None:
+        """Return a function that loads the present state again; None unless all of it is saved."""
         try:
-            return self._saved.saved_index() == self._machine.store.applied_index
+            saved_index, reload = stack.enter_context(self._saved.open_for_reload())
         except (OSError, StateError):
-            return False
+            return None
+        return reload if saved_index == self._machine.store.applied_index else None
 
     def _verify(self) -> bool:
         """Check the snapshot while the node keeps its present keys. Return whether it is intact."""
@@ -522,22 +528,14 @@ class _IncomingSnapshot:
             self._damage = str(error)
         return not self._damage
 
-    def _load_verified(self) -> KeyValueStore:
-        store = self._file.load(self._begin_step("loading"))
-        self._file.install()
-        return store
-
-    def _load_or_go_back(self) -> KeyValueStore:
-        """Load and install the snapshot. If loading it fails, reload the node's old saved state."""
+    def _load_or_go_back(self, reload: Reload) -> KeyValueStore:
+        """Load the snapshot. If that fails, load the node's old state again."""
         try:
-            store = self._file.load(self._begin_step("loading"))
+            return self._file.load(self._begin_step("loading"))
         except (OSError, StateError) as error:
             self._damage = str(error)
-        else:
-            self._file.install()
-            return store
         gc.collect()  # This frees the keys that were loaded before the damage was found.
-        return self._saved.reload(self._begin_step("loading"))
+        return reload(self._begin_step("loading"))
 
     def _begin_step(self, step: Literal["checking", "loading"]) -> LoadProgress:
         """Set ``snapshot_progress`` to the start of ``step``; return a callback to update it."""
