@@ -30,8 +30,8 @@ PLANTED_BUGS = (
         "cluster-time-follows-the-wall-clock",
         "a node estimates cluster time anew for each report",
         "raft/apply/cluster_clock.py",
-        "        if not self.is_synchronized:\n            # Read the wall clock",
-        "        if True:\n            # Read the wall clock",
+        "        if not self.is_synchronized:\n            # Our cluster time",
+        "        if True:\n            # Our cluster time",
     ),
     Mutant(
         "log-not-synced",
