@@ -311,34 +311,57 @@ def operation_waits_table(figures: Figures) -> str:
 
 
 def memory_summary(figures: Figures) -> str:
-    """Say how much memory a million keys add to a node, from its starts without and with keys."""
-    found = {(row["operation"], row["system"]): row for row in figures["rows"]}
-
-    def million_mib(system: str) -> str:
-        empty, full = found["empty", system], found["start", system]
-        return f"{round((full['memory_mib'] - empty['memory_mib']) / full['keys'] * 1e6, -1):.0f}"
-
+    """Say how much memory a node with large data takes for each million keys."""
+    starts = {row["system"]: row for row in figures["rows"] if row["operation"] == "start"}
+    ours, theirs = (
+        round(starts[system]["memory_mib"] / starts[system]["keys"] * 1e6, -1)
+        for system in ("kv", "redis")
+    )
     text = (
-        f"A million keys, such as sessions of 128 bytes and small hashes, take about {million_mib('kv')} MiB, "
-        f"and {million_mib('redis')} MiB in Redis. That is extrapolated from the "
-        f"[benchmark's](BENCHMARKS.md#routine-operations) {found['start', 'kv']['keys']:,} keys."
+        f"A million keys, such as sessions of 128 bytes and small hashes, take about {ours:.0f} MiB, "
+        f"and {theirs:.0f} MiB in Redis. That was [measured](#how-much-data-can-it-hold) with "
+        f"{starts['kv']['keys']:,} keys."
     )
     return textwrap.fill(text, PAGE_COLUMNS)
 
 
-def largest_data_summary(figures: Figures) -> str:
-    """Say how many keys a new node copies in ten minutes, if the time grows in proportion."""
-    rows = {row["operation"]: row for row in figures["rows"] if row["system"] == "kv"}
-    sync = rows["full-sync"]
-    scale = 600 / sync["took_s"]
-    size_gib = scale * (rows["start"]["memory_mib"] - rows["empty"]["memory_mib"]) / 1024
+LARGE_DATA_TITLES: Final = {
+    "start": "all three nodes start",
+    "kill": "the primary is killed, and starts again",
+    "hang": "the primary hangs, and is replaced",
+    "full-sync": "a wiped node copies the data",
+    **{name: OPERATION_TITLES[name] for name in ("backup", "scheduled-backup", "replica")},
+    **{name: OPERATION_TITLES[name] for name in ("restart", "expiry", "flush")},
+}
+
+
+def largest_data_table(figures: Figures) -> str:
+    """Format the size of a node with large data, and the time and longest wait of its operations."""
+    found = {(row["operation"], row["system"]): row for row in figures["rows"]}
+
+    def cells(operation: str, system: str) -> list[str]:
+        row = found.get((operation, system), {})
+        # The row of a flush times only the benchmark's own pause.
+        took = f"{row['took_s']:,.0f}" if row and operation != "flush" else ""
+        return [took, f"{row['longest_ms']:,.0f}" if "longest_ms" in row else ""]
+
+    rows = [
+        [title, *cells(operation, "kv"), *cells(operation, "redis")]
+        for operation, title in LARGE_DATA_TITLES.items()
+        if (operation, "kv") in found
+    ]
+    heads = ["", "takes, s", "longest wait, ms", "Redis takes, s", "Redis' longest wait, ms"]
+    start, machine = found["start", "kv"], figures["machine"]
     text = (
-        f"In [the benchmark](BENCHMARKS.md#routine-operations), a node copies {sync['keys']:,} small keys in "
-        f"{sync['took_s']:.0f} s under load. If you can accept ten minutes, the largest practical size is about "
-        f"**{scale * sync['keys'] / 1e6:.0f} million such keys, or {size_gib:.0f} GiB**. That is an "
-        f"extrapolation to {scale:.0f} times the measured size, and has not been tested."
+        f"The largest size that was measured is **{start['keys']:,} keys**. A node then takes "
+        f"{start['memory_mib'] / 1024:.1f} GiB of memory, and its files take {start['disk_mib'] / 1024:.1f} GiB. "
+        f"In this run of [the benchmark](BENCHMARKS.md#routine-operations), three nodes of version "
+        f"{machine['version']} shared {machine['cores']} cores and one disk, and served "
+        f"{start['rate']:,} requests a second."
     )
-    return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
+    summary = textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
+    note = textwrap.fill(figures["note"], PAGE_COLUMNS)
+    return f"{summary}\n\n{markdown_table(heads, rows)}\n\n{note}".rstrip()
 
 
 def _operation_remarks(row: Figures | None) -> str:
@@ -886,8 +909,8 @@ def render_tables() -> dict[str, str]:
             load_results("redis_clients"), COMPARED, ("kill -9", "SIGSTOP")
         ),
         "other_nodes": ratios_table(compare),
-        "largest_data": largest_data_summary(load_results("operations")),
-        "memory": memory_summary(load_results("operations")),
+        "largest_data": largest_data_table(load_results("large_data")),
+        "memory": memory_summary(load_results("large_data")),
         "connections": connections_summary(load_results("connections")),
         "machine": describe_machine(compare),
     }

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.capacity import ROOMY_PERCENT_MAX, Usage, cost_us, main, report
 from benchmarks.command_costs import LOADS
 from benchmarks.harness.command_tables import Figures, cost_ratios_summary
-from benchmarks.harness.doc_tables import largest_data_summary
+from benchmarks.harness.doc_tables import largest_data_table
 from benchmarks.harness.latency_tables import slow_disk_rates
 from tests.support.program import ROOT
 
@@ -100,16 +100,19 @@ def test_capacity_verdict_uses_the_documented_cpu_limit(percent: int, verdict: s
     assert f"{percent} % of a core (Z80). {verdict}" in report(costs(10 * percent), used, 10)
 
 
-def test_largest_advised_data_size_is_what_a_full_sync_copies_in_ten_minutes() -> None:
+def test_table_of_the_largest_size_has_only_what_was_measured() -> None:
+    start = {"keys": 2_000_000, "rate": 300, "took_s": 40, "memory_mib": 512, "disk_mib": 1024}
     rows = [
-        {"system": "kv", "operation": "empty", "memory_mib": 50},
-        {"system": "kv", "operation": "start", "memory_mib": 562},
-        {"system": "kv", "operation": "full-sync", "keys": 2_000_000, "took_s": 60},
+        {"system": "kv", "operation": "start", **start},
+        {"system": "kv", "operation": "full-sync", "took_s": 60, "longest_ms": 1234},
     ]
+    figures = {"rows": rows, "note": "", "machine": {"version": "1.0", "cores": 2}}
 
-    text = largest_data_summary({"rows": rows}).replace("\n", " ")
+    text = " ".join(largest_data_table(figures).split())
 
-    assert "20 million such keys, or 5 GiB" in text
+    assert "**2,000,000 keys**. A node then takes 0.5 GiB of memory" in text
+    assert text.endswith("| a wiped node copies the data | 60 | 1,234 | | |")
+    assert "backup" not in text
 
 
 def test_cost_summary_gives_the_range_and_median_of_the_ratios_to_redis() -> None:
