@@ -52,6 +52,11 @@ class StepProgress:
     share: float | None = None  # how much is done, from 0 to 1; None if that is not known
 
 
+def share_done(done: int, total: int) -> float:
+    """Return the part of a task that is done, from 0 to 1, even if ``total`` is 0 or too low."""
+    return done / max(total, done, 1)
+
+
 def parse_progress(fields: object) -> StepProgress | None:
     """Parse the field ``progress`` of STATUS; None if the node reports no lengthy task."""
     if not (isinstance(fields, dict) and isinstance(step := fields.get("step"), str)):

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.backups.log_replay import apply_log
-from kvstore.health.long_steps import Step, StepProgress, parse_progress
+from kvstore.health.long_steps import Step, StepProgress, parse_progress, share_done
 from kvstore.manager.deadline import Deadline, TimeLeft
 from kvstore.manager.node_client import (
     REPLY_BYTES_MAX,
@@ -77,7 +77,7 @@ def report_verification(path: Path, report: Report, progress: Report = silent) -
 def _verified_header(path: Path, progress: Report) -> StateHeader:
     show = _share_reporter(_CHECKING, progress)
     with _explaining_errors(path):
-        return verify_backup(path, lambda done, total: show(done / max(total, done, 1)))
+        return verify_backup(path, lambda done, total: show(share_done(done, total)))
 
 
 @contextmanager
@@ -265,7 +265,7 @@ def main() -> None:
     """
 
     def print_share(done: int, total: int) -> None:
-        os.write(sys.stdout.fileno(), b"%f\n" % (done / max(total, done, 1)))
+        os.write(sys.stdout.fileno(), b"%f\n" % share_done(done, total))
 
     with in_background(int(sys.argv[2])):
         verify_backup(Path(sys.argv[1]), print_share)

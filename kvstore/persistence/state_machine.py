@@ -24,12 +24,13 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Final
 from weakref import finalize
 
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import StaleAdmissionError, from_raft
+from kvstore.health.long_steps import Step, StepProgress, share_done
 from kvstore.persistence.background_work import BackgroundWork, Compactions
 from kvstore.persistence.disk_budget import SAVE_COPIES
 from kvstore.persistence.saves import Saves
@@ -72,13 +73,6 @@ LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try
 def commands_in(data: bytes) -> Sequence[Argv]:
     """The commands of an entry, for the slow log."""
     return [argv for _, argv in decode_payload(data)[1]]
-
-
-class SnapshotProgress(NamedTuple):
-    """This node's progress in checking or loading a snapshot that it has received in full."""
-
-    step: Literal["checking", "loading"]
-    share: float  # The part of the step that is done, from 0 to 1.
 
 
 class _EntryInProgress:
@@ -130,7 +124,7 @@ class StoreMachine(StateMachine):
         # has no keys.
         self.is_loading = False
         self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
-        self.snapshot_progress: SnapshotProgress | None = None  # Any thread may read it.
+        self.snapshot_progress: StepProgress | None = None  # Any thread may read it.
         self.has_refused_snapshot = False  # The last snapshot that arrived could not be loaded.
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
@@ -485,7 +479,7 @@ class _IncomingSnapshot:
         self._file.write(data)
 
     def finish(self) -> Snapshot:
-        self._begin_step("checking")
+        self._begin_step(Step.CHECKING)
         return snapshot_position(self._file.finish())
 
     def install(self) -> None:
@@ -504,7 +498,7 @@ class _IncomingSnapshot:
             if reload is not None:
                 machine.replace_store(partial(self._load_or_go_back, reload))
             elif self._verify():
-                machine.replace_store(lambda: self._file.load(self._begin_step("loading")))
+                machine.replace_store(lambda: self._file.load(self._begin_step(Step.LOADING)))
         machine.has_refused_snapshot = bool(self._damage)
         if self._damage:
             raise SnapshotRefusedError(self._damage)
@@ -523,7 +517,7 @@ class _IncomingSnapshot:
     def _verify(self) -> bool:
         """Check the snapshot while the node keeps its present keys. Return whether it is intact."""
         try:
-            self._file.verify(self._begin_step("checking"))
+            self._file.verify(self._begin_step(Step.CHECKING))
         except (OSError, StateError) as error:
             self._damage = str(error)
         return not self._damage
@@ -531,17 +525,17 @@ class _IncomingSnapshot:
     def _load_or_go_back(self, reload: Reload) -> KeyValueStore:
         """Load the snapshot. If that fails, load the node's old state again."""
         try:
-            return self._file.load(self._begin_step("loading"))
+            return self._file.load(self._begin_step(Step.LOADING))
         except (OSError, StateError) as error:
             self._damage = str(error)
         gc.collect()  # This frees the keys that were loaded before the damage was found.
-        return reload(self._begin_step("loading"))
+        return reload(self._begin_step(Step.LOADING))
 
-    def _begin_step(self, step: Literal["checking", "loading"]) -> LoadProgress:
+    def _begin_step(self, step: Step) -> LoadProgress:
         """Set ``snapshot_progress`` to the start of ``step``; return a callback to update it."""
 
         def publish(done: int, total: int) -> None:
-            self._machine.snapshot_progress = SnapshotProgress(step, done / max(total, done, 1))
+            self._machine.snapshot_progress = StepProgress(step, share_done(done, total))
 
         publish(0, 1)
         return publish

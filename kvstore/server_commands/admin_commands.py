@@ -32,7 +32,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.health.codes import Code
-from kvstore.health.long_steps import Step, StepProgress
+from kvstore.health.long_steps import Step, StepProgress, share_done
 from kvstore.health.node_checks import unready_reason
 from kvstore.health.problems import Problem, to_json
 from kvstore.persistence.snapshots import SnapshotReader
@@ -128,13 +128,12 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
 def running_step(service: Service) -> StepProgress | None:
     """Return the progress of a snapshot that this node is receiving or preparing, if any."""
     if (incoming := service.machine.snapshot_progress) is not None:
-        return StepProgress(*incoming)
+        return incoming
     # SQLite reports no progress while it copies the state for an outgoing snapshot. Estimate it by
     # comparing the size of the copy with that of the original.
     with suppress(OSError):
         copied_bytes = (service.settings.data_dir / "outgoing.db").stat().st_size
-        share = copied_bytes / max(service.machine.file_bytes(), copied_bytes, 1)
-        return StepProgress(Step.PREPARING, share)
+        return StepProgress(Step.PREPARING, share_done(copied_bytes, service.machine.file_bytes()))
     return None
 
 

@@ -15,9 +15,8 @@ import math
 from collections import deque
 from typing import Final, NamedTuple
 
-CHUNKS_MAX: Final = (
-    16  # With chunks of 256 KiB, this fills a gigabit link at a round trip of 30 ms.
-)
+# With chunks of 256 KiB, a window of this size fills a gigabit link at a round trip of 30 ms.
+CHUNKS_MAX: Final = 16
 # A round trip that takes at most this many times the quickest one shows jitter, not a queue.
 JITTER_FACTOR: Final = 1.15
 

@@ -109,5 +109,5 @@ def test_status_shows_the_progress_of_preparing_and_loading_a_snapshot(tmp_path:
             copy.target.write_bytes(bytes(db.used_bytes // 4))
             assert running_step(service) == StepProgress("preparing", 0.25)
 
-        machine.snapshot_progress = ("loading", 0.5)
+        machine.snapshot_progress = StepProgress("loading", 0.5)
         assert running_step(service) == StepProgress("loading", 0.5)
