@@ -99,6 +99,11 @@ def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
         return collect_status(list(ours.values()), cluster_id)
     if locked := next((row for row in rows if row.locked), None):
         raise ManagerError(f"{locked.address} {locked.problem}")
+    if other := next((row for row in rows if row.cluster_id), None):
+        raise ManagerError(
+            f"{other.address} belongs to another cluster, as it does after a restore. If this log's "
+            "cluster still runs, name one of its nodes with --endpoints HOST:PORT"
+        )
     raise ManagerError(
         f"none of its nodes answers at {', '.join(map(str, addresses))}. Start them, or name one that "
         "runs with --endpoints HOST:PORT"

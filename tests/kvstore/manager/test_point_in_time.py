@@ -248,6 +248,21 @@ def test_point_in_time_restore_without_live_nodes_names_the_latest_safe_time(
     assert restore("--at", latest, *files) == 0
 
 
+def test_point_in_time_restore_from_a_replaced_clusters_log_does_not_advise_starting_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a restore, the old nodes must stay off, and the new cluster has their addresses."""
+    write_member(tmp_path, "a", entries(1, 30))
+    restored = Mock(cluster_id="restored", address="10.0.0.1:6379", locked=False)
+    monkeypatch.setattr(recovery_queries, "query_nodes", lambda _: [restored])
+    files = "--from", tmp_path / "a", "--to", tmp_path / "then.kv"
+
+    assert restore("--at", format_time(second(40)), *files, "--endpoints", "127.0.0.1:7599") == 1
+
+    output = capsys.readouterr().err
+    assert "10.0.0.1:6379 belongs to another cluster" in output and "Start them" not in output
+
+
 @pytest.mark.cluster
 def test_point_in_time_restore_from_one_nodes_directory_asks_the_live_cluster(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
