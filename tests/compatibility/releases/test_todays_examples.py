@@ -184,8 +184,9 @@ def shell_blocks(version: str = "today") -> dict[str, list[Example]]:
     return pages
 
 
+# tests/project/guides runs today's BACKUPS, and compares its output too.
 @pytest.mark.cluster
-@pytest.mark.parametrize("page", shell_blocks())
+@pytest.mark.parametrize("page", [page for page in shell_blocks() if page != "docs/BACKUPS.md"])
 def test_shell_commands_of_each_manual_page_succeed_in_order(terminal: Terminal, page: str) -> None:
     type_page(terminal, shell_blocks()[page])
 

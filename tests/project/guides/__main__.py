@@ -15,7 +15,7 @@ from typing import Final
 
 from tests.project.guides.machines import Machines
 from tests.project.guides.pages import MOMENT, Step, comparable, record
-from tests.project.guides.reader import LOOKS, STORIES, Reader
+from tests.project.guides.reader import LOOKS, STORIES, Reader, follow_backups_page
 
 SETTLE_S: Final = 15  # for an election timeout, or a first backup and its upload
 
@@ -36,11 +36,14 @@ class Recorder(Reader):
 
 
 if __name__ == "__main__":
-    for story in sys.argv[1:] or STORIES:
+    for story in sys.argv[1:] or (*STORIES, "backups"):
         with (
             tempfile.TemporaryDirectory() as directory,
             closing(Machines(Path(directory))) as machines,
         ):
             recorder = Recorder(machines)
-            recorder.set_up_production()
-            STORIES[story](recorder)
+            if story == "backups":
+                follow_backups_page(recorder)
+            else:
+                recorder.set_up_production()
+                STORIES[story](recorder)

@@ -1,8 +1,8 @@
 """The steps of a guide: blocks of commands, the machines on which they run, and the output that the page shows.
 
-A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``. A ``text`` block that follows
-it directly is what each of these machines prints. Without one, they print what ``outputs.md`` has for
-that step, or else nothing.
+A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``, or else runs on ``admin``.
+A ``text`` block that follows it directly is what each of these machines prints. Without one, they
+print what ``outputs.md`` has for that step, or else nothing.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from tests.support.program import ROOT
 
 PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
-GUIDES: Final = PRODUCTION, DISASTER_RECOVERY
+BACKUPS: Final = ROOT / "docs/BACKUPS.md"
+GUIDES: Final = PRODUCTION, DISASTER_RECOVERY, BACKUPS
 OUTPUTS: Final = ROOT / "tests/project/guides/outputs.md"
 MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
 _HEADING_OR_STEP: Final = re.compile(
     r"^#+ (?P<heading>[^\n]+)|"
-    r"^```bash\n(?P<commands># On (?P<machines>[^:\n]+):\n.*?)^```\n(\n```text\n(?P<shown>.*?)^```\n)?",
+    r"^```bash\n(?P<commands>(# On (?P<machines>[^:\n]+):\n)?.*?)^```\n(\n```text\n(?P<shown>.*?)^```\n)?",
     re.MULTILINE | re.DOTALL,
 )
 
@@ -34,6 +35,7 @@ _VARYING: Final = {
     r"\b(entry|pid) \d+": r"\1 NUMBER",
     r"(PRIMARY|SECONDARY)( \d+){4}|CANDIDATE( \d+){3}": "ROLE",  # with term, commit, applied and lag
     r"\S+ is primary": "NODE is primary",
+    r"\bnode\d\b": "NODE",  # a restart on one machine takes the primary last
     r"does not answer [\d.]+-6379": "does not answer NODE",
     r"timed out|[Nn]o route to host": "SILENCE",
 }
@@ -55,7 +57,7 @@ def steps(page: Path) -> list[Step]:
     for match in _HEADING_OR_STEP.finditer(page.read_text()):
         section = match["heading"] or section
         if match["commands"]:
-            machines = tuple(re.split(", | and ", match["machines"]))
+            machines = tuple(re.split(", | and ", match["machines"] or "admin"))
             shown = match["shown"] or ""
             found.append(Step(page, section, len(found), machines, match["commands"], shown))
     return found

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -205,11 +206,33 @@ def _flushall(reader: Reader) -> None:
     reader.machines.check("app", "redis-cli FLUSHALL && redis-cli SET demo:3 Edsger")
     reader.machines.log_out()
     reader.follow("Find the moment", "Restore some keys")
-    reader.follow("Go back with all data", RESTORE)
+    reader.follow("Go back with all data")
+    reader.follow(RESTORE, end=-1)
+    reader.follow("If you chose the wrong moment")
+    reader.follow(RESTORE, first=-1)
 
 
 def _renewal(reader: Reader) -> None:
     reader.follow("Renew certificates", "Check the cluster", "Top with traffic")
+
+
+def follow_backups_page(reader: Reader) -> None:
+    """Follow BACKUPS with a cluster on one machine, and do what its text says between the blocks."""
+    reader.add("admin", "s3")
+    reader.follow("1. Install the tools")
+    on_admin = partial(reader.machines.check, "admin")
+    on_admin("printf '[s3]\\nendpoint = https://s3.example.com\\n' > $RCLONE_CONFIG")
+    on_admin("rclone mkdir s3:kv-backups")
+    on_admin("unset KV_ENDPOINTS KV_TLS_CA KV_PASSWORD_FILE")
+    on_admin("kv-cluster start && redis-cli MSET user:1 Ada user:2 Grace")
+    reader.follow("Take a backup", "Schedule automatic backups: hourly, daily or nightly")
+    reader.follow("Off-site backups in an S3 bucket", "Verify a backup, and test a restore")
+    on_admin("kv-cluster stop --data-dir rehearsal && kv-cluster stop")
+    reader.follow("Restore a backup")
+    # A restored cluster can go back only to moments after its own first backup.
+    on_admin("until kv-cluster status | grep 'can be restored'; do sleep 0.3; done")
+    on_admin("redis-cli FLUSHALL")
+    reader.follow("Point-in-time recovery")
 
 
 # What can happen after ``set_up_production``, with the reader's way back.

@@ -1,4 +1,4 @@
-"""docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md work as printed, on machines that share no directory.
+"""PRODUCTION, DISASTER_RECOVERY and BACKUPS work as printed, on machines that share no directory.
 
 Every block runs on the machines that it names, with the default timers, and must print what the page
 or ``outputs.md`` shows, apart from ids, times, figures and which node is primary.
@@ -28,7 +28,13 @@ from kvstore.cli.manual import pages, search
 from tests.compatibility.releases.examples import git
 from tests.project.guides.machines import ADDRESSES, Machines
 from tests.project.guides.pages import GUIDES, OUTPUTS, Step, comparable, steps, steps_with_outputs
-from tests.project.guides.reader import STORIES, Reader, ReleasedReader, RepeatingReader
+from tests.project.guides.reader import (
+    STORIES,
+    Reader,
+    ReleasedReader,
+    RepeatingReader,
+    follow_backups_page,
+)
 from tests.raft.support.released import RELEASED
 
 
@@ -46,6 +52,11 @@ def test_each_step_of_the_operations_guides_prints_the_documented_output(
     reader.set_up_production()
 
     STORIES[story](reader)
+
+
+@pytest.mark.cluster
+def test_each_step_of_the_backups_page_prints_the_documented_output(reader: Reader):
+    follow_backups_page(reader)
 
 
 @pytest.mark.cluster
@@ -83,7 +94,7 @@ def test_every_guide_step_is_run_by_a_test_scenario(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Reader, "take", lambda _, step: taken.add(step))
     monkeypatch.setattr(Reader, "wait_until_no_backup_is_due", Mock())
 
-    for story in (Reader.set_up_production, *STORIES.values()):
+    for story in (Reader.set_up_production, follow_backups_page, *STORIES.values()):
         story(Reader(Mock()))
 
     assert taken == {*steps_with_outputs(GUIDES), *steps(OUTPUTS)}
