@@ -173,7 +173,7 @@ class Code(StrEnum):
     KEYS_MOVED = ("KEYS_MOVED", _WARNING, "all keys have moved to another store",
         "Point the applications at the other store, and then stop this cluster.")
     OTHER = ("OTHER", _WARNING, "trouble on {nodes}",
-        "Do what the message says. It has no code because the node runs an old version.")
+        "Do what the message says.")
     OPEN_USER = ("OPEN_USER", _INFO, "a user needs no password at {nodes}",
         "Unless you want that, send `ACL SETUSER NAME >PASSWORD` and correct the user's line, or "
         "bind the node to 127.0.0.1.")
