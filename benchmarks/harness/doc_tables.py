@@ -593,6 +593,23 @@ def connections_summary(figures: Figures) -> str:
     return f"{before}\n\n{markdown_table(heads, rows)}\n\n{after}"
 
 
+def size_summary(connections: Figures, large_data: Figures) -> str:
+    """Say for the README what holds with the most connections, and with the largest data."""
+    runs = {run["title"]: run for run in connections["runs"]}
+    pooled, unpooled = (
+        _format_duration(max(runs[title][fault]["wait_s"] for fault in ("kill", "hang")))
+        for title in ("`kv-proxy --pool`", "`kv-proxy`")
+    )
+    ours = {row["operation"]: row for row in large_data["rows"] if row["system"] == "kv"}
+    return (
+        f"- With [{connections['connections']:,} connections](docs/BENCHMARKS.md#many-connections), the "
+        f"longest wait in a failover was {pooled} behind `kv-proxy --pool`, and {unpooled} without the pool.\n"
+        f"- The largest data measured is [{ours['start']['keys']:,} keys]"
+        f"(docs/MACHINES.md#how-much-data-can-it-hold), in {ours['start']['memory_mib'] / 1024:.1f} GiB "
+        f"of memory on each node. A new node copied them in {ours['full-sync']['took_s'] / 60:.0f} minutes."
+    )
+
+
 # ---- Single features -----------------------------------------------------------------------------
 
 
@@ -912,6 +929,7 @@ def render_tables() -> dict[str, str]:
         "largest_data": largest_data_table(load_results("large_data")),
         "memory": memory_summary(load_results("large_data")),
         "connections": connections_summary(load_results("connections")),
+        "size": size_summary(load_results("connections"), load_results("large_data")),
         "machine": describe_machine(compare),
     }
     for marker, (name, table) in PAGE_TABLES.items():
