@@ -127,7 +127,7 @@ def test_manual_page_names_of_earlier_releases_still_resolve(capsys, name: str, 
 
 # Common questions and the words of incidents, each with a phrase of the section that answers it.
 ANSWERS: Final = {
-    "how much data can it hold": "largest practical size",
+    "how much data can it hold": "largest size that was measured",
     "json logs": "--log-format json",
     "how do I install it": "pip install",
     "start": "kv-cluster start\n",
