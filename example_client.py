@@ -31,7 +31,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
+# With PYTHONSAFEPATH set, Python does not put this script's directory on ``sys.path``.
+sys.path.append(str(Path(__file__).resolve().parent))
 
 from kvstore.client import JSONValue, KVStoreClient
 from kvstore.client.command_line import parse_command_line
@@ -71,7 +72,7 @@ def say(text: str) -> None:
 
 
 def claim(text: str, holds: bool) -> None:
-    """Print what has just been shown. Raises ClaimError if it is not true."""
+    """Check one claim of a demo: print ``text`` if it ``holds``, or else raise ClaimError."""
     if not holds:
         raise ClaimError(text)
     say(f"  ok: {text}")

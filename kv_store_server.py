@@ -151,8 +151,9 @@ SINGLE_NODE_GRACE_S: Final = 2.0
 # How long to wait for another process to exit and release our port or data directory.
 IN_USE_TIMEOUT_S: Final = 10.0
 
-# The GIL switch interval. Python's default of 5 ms is as long as ten writes take. With that
-# default, other clients wait three times as long while one client lists keys.
+# The GIL switch interval. Python's default of 5 ms is too long: the server can do ten writes in
+# that time. While one client lists keys, the others wait three times longer with 5 ms than with
+# this value.
 GIL_SWITCH_INTERVAL_S: Final = 0.0005
 
 # The errors that keep a node from starting. IN_USE_ERRORS may pass by themselves, when the process
@@ -231,7 +232,10 @@ def _check_config(settings: Settings) -> int:
 
 
 def _check_addresses(settings: Settings) -> None:
-    """Raise AddressError unless each address is free, or this node itself may be running on it."""
+    """Raise AddressError if one of the node's ports, or its Unix socket, is taken.
+
+    If this node is already running, the addresses that it may be using itself are not an error.
+    """
     is_running = is_locked(settings.data_dir)
     own_ports = ports_of_lock_holder(settings.data_dir / "lock") if is_running else set()
     ports = filter(None, (settings.port, settings.peer_port, settings.http_port))
@@ -240,7 +244,8 @@ def _check_addresses(settings: Settings) -> None:
     addresses += [(host, settings.port) for host in more_hosts]
     for host, port in addresses:
         try:
-            # The socket never listens, so it can't get in the way of a node that is starting.
+            # Only bind, and don't listen. With SO_REUSEADDR, a node that is starting right now can
+            # then still bind the same port.
             bind(host, port).close()
         except PortTakenError:
             if own_ports is not None and port not in own_ports:
@@ -334,7 +339,7 @@ class Server:
             self._http = wait_for_host(lambda: HttpServer(settings, certificates, clock))
             self._http.start()
         write_last_flags(settings)
-        # The cluster.
+        # Join or create a cluster if necessary, load the saved state, and set up Raft.
         if identity.cluster_id:
             self._report_load_to_peers(identity)
         else:

@@ -166,7 +166,7 @@ MOVED_MODULES: Final = {
     "kvstore.state.state_machine": "kvstore.persistence.state_machine",
     "kvstore.state.state_schema": "kvstore.persistence.state_schema",
 }
-# The old and new names of classes and functions in those modules.
+# The renamed classes and functions of the modules in MOVED_MODULES, as old name: new name.
 RENAMED: Final = {"Connection": "ClientConnection", "Node": "LocalNode", "counted": "pluralize"}
 
 STATUS_MEMBERS: Final = {

@@ -130,7 +130,7 @@ class AclClient(Protocol):
     @property
     def is_closing(self) -> bool: ...  # it is closed after its current reply
     @property
-    def is_on_loop(self) -> bool: ...  # its command runs on the event loop, so can't wait
+    def is_on_loop(self) -> bool: ...  # the client's command runs on the event loop: don't block
     @property
     def is_unrestricted(self) -> bool: ...
     @property
@@ -151,7 +151,7 @@ class DenialRecord:
     user: str
     client: str
     count: int
-    began_s: float  # monotonic time of the first occurrence
+    began_s: float  # the monotonic time of the first denial that this entry counts
 
 
 @dataclass
@@ -274,13 +274,17 @@ def disabling_rules(commands: Iterable[str]) -> list[bytes]:
 
 
 def _with_early_line(user: User | None, line: User) -> User:
-    """Combine a replicated user with its definition (``line``) in this node's ACL file.
+    """Merge a user from this node's ACL file (``line``) with the cluster's ``user`` of that name.
 
-    The cluster has not imported that definition yet. It is ignored if the replicated user exists
-    and has a password. Otherwise the result has the passwords from the file.
+    This applies until the cluster has imported the file's definition. The first case that matches
+    decides:
 
-    The result also has the permissions from the file if the replicated user is missing. The same
-    holds if that user may run ACL SETUSER, because it could grant itself those permissions anyway.
+    1. The cluster has no such user: the file's definition is used.
+    2. The cluster's user has a password, or is locked out: the file is ignored. A ``default`` that
+       only waits for its first password does not count as locked out.
+    3. The cluster's user may run ACL SETUSER: the file's definition is used, because that user
+       could grant itself those permissions anyway.
+    4. Otherwise only the passwords are taken from the file.
     """
     if user is None:
         return line
@@ -311,12 +315,14 @@ class AccessControl:
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
-        # This node's ACL file may define users that the cluster has not imported yet. Until the
-        # import, ``kvstore/watchdog/user_files.py`` sets the next two fields, so that this node is
-        # no more open than its file says.
-        self.locked_names: frozenset[str] = frozenset()  # users who can't log in without a password
-        # The users from the ACL file, by name, that this node accepts before the cluster has
-        # imported them. A client that protected mode would refuse can't log in as one of them.
+        # This node's ACL file may set passwords that the cluster has not imported yet. The node
+        # must enforce them even before the import. ``kvstore/watchdog/user_files.py`` sets the next
+        # two fields for that purpose.
+        #
+        # The users for whom this node demands a password, even if the cluster does not.
+        self.locked_names: frozenset[str] = frozenset()
+        # The users from this node's ACL file, by name, who may log in although the cluster has not
+        # imported them yet. Remote clients that protected mode refuses can't use these logins.
         self.early_lines: Mapping[str, User] = {}
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
@@ -349,9 +355,10 @@ class AccessControl:
         return True
 
     def find_user(self, name: str) -> User | None:
-        """Return the replicated user with this node's own passwords and disabled commands added.
+        """Return the user called ``name`` as this node sees it, or None if there is none.
 
-        Returns None if there is no such user. Needs no store lock.
+        The user comes from the replicated state. This node's own passwords and its disabled
+        commands are then applied to it. Needs no store lock.
         """
         text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self.node_hashes if name == DEFAULT_USER else ()
@@ -401,8 +408,8 @@ class AccessControl:
 
     def _is_trusted(self, client: AclClient) -> bool:
         """Whether the client may use an account that has no password."""
-        # As in Redis, protected mode ends once ``default`` has a password. That holds only for a
-        # single node.
+        # On a single node, protected mode ends once ``default`` has a password, as in Redis. In a
+        # cluster, protected mode stays on even with that password.
         is_protected = self._is_protected and not (self._is_single_node and self._requires_login)
         return not (is_protected and client.socket.is_untrusted_remote)
 
@@ -417,8 +424,8 @@ class AccessControl:
         pause_s = self._try_to_log_in(client, name, password)
         if pause_s:
             if not client.socket.sleep_while_connected(pause_s):
-                # Fail without checking the password. Otherwise an attacker could shorten the wait
-                # by disconnecting.
+                # The client disconnected during the delay that slows down password guessing. Don't
+                # check its password, or an attacker could skip the delay by disconnecting.
                 raise WrongPasswordError
             self._try_to_log_in(client, name, password, has_waited=True)
 
@@ -463,9 +470,9 @@ class AccessControl:
         A client is disconnected if its user was deleted, or has lost the permission for one of the
         client's subscriptions.
 
-        While this node is still catching up with the log, a client is also disconnected if its user
-        was disabled, lost a password or began to need one. That change was committed before the
-        client connected, so the login may have succeeded only because this node was behind.
+        A node that is still catching up with the log applies old ACL changes. A client may have
+        logged in only because the node had not applied such a change yet. So during the catch-up, a
+        client is also disconnected if its user is disabled, loses a password or begins to need one.
         """
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
         is_replay = not (self._is_optional or self._has_caught_up())
@@ -479,7 +486,7 @@ class AccessControl:
                 # A client that deletes its own user still gets the reply.
                 if client.user is None and not client.is_closing:
                     client.socket.disconnect("its user or its password was removed")
-        # Outside the lock, because this compiles the users' channel patterns.
+        # Check the subscriptions outside the lock, because compiling channel patterns may be slow.
         for client in clients:
             if client.user is not None:
                 self.check_subscriptions(client)

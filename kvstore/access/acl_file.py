@@ -146,9 +146,10 @@ def has_administrator(users: Iterable[User]) -> bool:
 
 
 def is_default_without_password(user: User) -> bool:
-    """Return whether this is ``default`` with the right to change users, but no way to log in.
+    """Return whether ``user`` is a ``default`` that still waits for its password.
 
-    Such a user requires a password and has none, until a password file supplies one.
+    Such a user may change other users, and requires a password, but has none. Nobody can log in as
+    that user until a password file supplies one.
     """
     has_no_login = user.needs_password and not user.passwords
     return user.name == DEFAULT_USER and has_no_login and may_change_users(user)
@@ -231,8 +232,9 @@ def _describe_wrong_rule(user: User, rules: Sequence[bytes]) -> str:
         try:
             with_rules(user, rules[:count])
         except BadRequestError as error:
-            # Keep only the reason, because the text before it quotes the rule, which may be a
-            # password. An unmatched parenthesis is no error yet, as a later rule may close it.
+            # The error message quotes the rule, which may be a password. So return only the reason
+            # that follows the quote. Ignore an unmatched parenthesis, because one of the rules
+            # after ``count`` may close it.
             return "" if str(error).startswith("Unmatched") else str(error).rpartition("': ")[2]
         return ""
 

@@ -62,8 +62,9 @@ def categories_of(spec: CommandSpec, subcommand: str = "") -> set[str]:
     if subcommand in spec.write_subcommands:
         found.add("write")
     found |= spec.extra_categories
-    # Commands with the flag ``reads_all``, such as HANDOVER, are for operators only, so their HELP
-    # keeps all categories.
+    # A HELP subcommand normally loses categories such as @admin, so that ordinary users may run it.
+    # Operator commands with the flag ``reads_all``, such as HANDOVER, are the exception: their HELP
+    # is as restricted as the command.
     return found - _NOT_FOR_HELP if subcommand == "HELP" and "reads_all" not in flags else found
 
 
@@ -89,9 +90,10 @@ def _build_rule_target_table() -> dict[str, frozenset[str]]:
 # ``select|0``, are not listed.
 _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
-# The cluster level from which a rule may name each newer target. An older member would ignore such
-# a rule, and any selector that contains it. A new command gets its level from its declaration, but
-# a new subcommand must be added here.
+# Newer commands and categories, each with the cluster level (feature version) that an ACL rule
+# needs in order to name it. An older member would ignore such a rule, and any selector that
+# contains it. A new command gets its level from its declaration, but a new subcommand must be added
+# here.
 _TARGET_LEVELS: Final[Mapping[str, int]] = {
     **dict.fromkeys(("@array", *map(str.lower, NEWER_COMMANDS)), 8),
     **dict.fromkeys(("top", "memory|overview", "memory|scan"), 9),
@@ -128,7 +130,10 @@ def parse_rule(arg: bytes) -> str | None:
 
 
 def level_of_rule(rule: str) -> int:
-    """Return the cluster level that this rule needs, or 0 if all versions know its target."""
+    """Return the cluster level (feature version) that an ACL rule such as ``+top`` needs.
+
+    Returns 0 if every version knows the command or category that the rule names.
+    """
     target = rule[1:]
     return max(_TARGET_LEVELS.get(name, 0) for name in (target, target.partition("|")[0]))
 
@@ -157,7 +162,11 @@ def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
 
 
 def commands_allowed_by(rules: Iterable[str]) -> set[str]:
-    """The commands, subcommands and first arguments that simplified rules allow."""
+    """Apply ACL rules such as ``+@read`` and ``-get`` in order, and return what they allow.
+
+    The result has names such as ``get``, ``config|get`` and ``select|0``. ``rules`` must come from
+    ``simplify_rules``.
+    """
     allowed: set[str] = set()
     for rule in rules:
         if rule[0] == "+":
@@ -182,9 +191,10 @@ def _commands_of_rule_target(target: str) -> frozenset[str]:
 
 
 def _includes_rule_target(names: set[str], target: str) -> bool:
-    """Return whether ``names`` includes every command that the rule target covers.
+    """Return whether ``names`` has every command that ``target`` stands for.
 
-    A target such as ``select|0`` is included if its whole command is.
+    ``target`` is an ACL rule without its sign, such as ``@read`` or ``get``. For the target
+    ``select|0``, it is enough that ``names`` has ``select``.
     """
     if target in _COVERED:
         return _COVERED[target] <= names

@@ -1,10 +1,12 @@
 """Finds stored passwords of ``default`` that may be copies from a node's password file.
 
-In versions up to 0.9.0, ``ACL SETUSER default`` also stores the node's own passwords in the
-replicated user. Such a copy can't be told from a password that was set on purpose. So once all
-members run a newer version (cluster level PASSWORD_SOURCES_LEVEL), the store saves that user's
-rules under the system key ``OLD_DEFAULT_USER``. The passwords in those rules are *suspects* until
-they are removed, or a command sets them again.
+In versions up to 0.9.0, ``ACL SETUSER default`` also copies the node's own passwords into the
+replicated state. The copies look just like passwords that were set on purpose. Any password that an
+old version has stored is therefore a *suspect*.
+
+To remember which passwords those are, the store saves the rules of ``default`` under the system key
+``OLD_DEFAULT_USER``. It does so once no member runs an old version (cluster level
+PASSWORD_SOURCES_LEVEL). A password stays a suspect until it is removed, or a command sets it again.
 
 This module does no I/O. ``kvstore/watchdog/password_checks.py`` removes the suspects that are
 certainly copies, and reports the others.
@@ -24,9 +26,10 @@ _DEFAULT: Final = DEFAULT_USER.encode()
 
 
 def suspects(store: KeyValueStore) -> set[str]:
-    """Return the hashes of the stored passwords of ``default`` that may be unintended copies.
+    """Return the hashes of ``default``'s passwords that an old version may have stored by mistake.
 
-    Versions up to 0.9.0 copy the passwords from a node's password file into the replicated user.
+    In versions up to 0.9.0, ``ACL SETUSER default`` also copies the passwords from the node's
+    password file into the replicated state.
     """
     stored = _hashes(store.system_value(USER + _DEFAULT))
     if store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:

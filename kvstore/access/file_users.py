@@ -4,8 +4,8 @@ A user may differ from its line in the file because the line was edited, or beca
 has changed the user. To tell which, the replicated state keeps a *record* of the line that was last
 applied.
 
-Rule 1: a line counts as changed only if it differs from its record. So an unedited line never
-brings back a password that a command has removed.
+Rule 1: a line is applied only if it differs from its record, not whenever it differs from the user.
+So if ``ACL SETUSER`` removes a password, the unedited line in the file does not add it back.
 
 Rule 2: a user that was created at the cluster's bootstrap needs no record. Until that user first
 changes, its line is compared with the user itself.
@@ -27,9 +27,9 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, USER
 
-# For each user in an ACL file, the replicated state records the line that was last seen. This
-# prefix marks a recorded line that was deliberately not applied to the user. The prefix alone means
-# that the line was removed from the file, but the user was deliberately kept.
+# The replicated state records the last seen ACL file line of each user. A record begins with this
+# prefix if the line was seen, but on purpose not applied. A record that is only this prefix means
+# that the line was removed from the file, but the user was kept on purpose.
 HELD: Final = b"? "
 
 
@@ -37,20 +37,22 @@ class LineChange(NamedTuple):
     """A user's line in an ACL file that was added, edited or removed since it was last applied."""
 
     name: str
-    line: User | None  # the line in the file; None if it was removed
-    record: User | None  # the line as the cluster last recorded it; None if the line is new
-    stored: User | None  # the replicated user
-    is_held: bool  # whether this change was seen before, and deliberately left unapplied
+    line: User | None  # the user as the ACL file defines it now; None if its line was removed
+    # The user as the ACL file defined it when the cluster last looked; None if the line is new.
+    record: User | None
+    stored: User | None  # the user as the cluster has it now; None if it is not stored
+    # True if the cluster has seen this edit of the file before, and chose not to apply it.
+    is_held: bool
 
     @property
     def _current(self) -> User | None:
         return self.stored or replicated_user(self.name, None)
 
     def has_effect(self, node_hashes: Collection[str]) -> bool:
-        """Return whether the replicated user already is as the ACL file defines it.
+        """Return whether the cluster's user already matches its definition in the ACL file.
 
         ``node_hashes`` are the hashes of this node's own passwords. They count as passwords of
-        ``default``, although they are not stored in the replicated user.
+        ``default``, although the cluster does not store them.
         """
         wanted, current = self.line or replicated_user(self.name, None), self._current
         if wanted is None or current is None:
@@ -60,7 +62,7 @@ class LineChange(NamedTuple):
 
     @property
     def is_open(self) -> bool:
-        """Whether the replicated user, before this change, can log in without a password."""
+        """Whether the user, as the cluster has it now, can log in without a password."""
         return self._current is not None and self._current.is_open
 
     @property
@@ -70,7 +72,7 @@ class LineChange(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        """Whether the line was removed from the file, and its user is disabled anyway."""
+        """Whether the user was removed from the ACL file, but is disabled in the cluster anyway."""
         return self.line is None and self.stored is not None and not self.stored.is_on
 
     @property
@@ -80,10 +82,10 @@ class LineChange(NamedTuple):
 
     @property
     def may_undo_a_command(self) -> bool:
-        """Whether applying this line of the ACL file might undo a later ACL SETUSER.
+        """Whether applying this line of the ACL file might undo an ACL SETUSER.
 
-        Versions before 0.10.0 do not record which lines they have applied. So a line that looks new
-        may have been applied long ago, and a command may have changed the user since.
+        Versions before 0.10.0 apply lines without recording them. A line without a record therefore
+        looks new, but may be old. ACL SETUSER may have changed its user since the line was applied.
         """
         return self.line is not None and self.record is None and not self.is_open
 
@@ -94,8 +96,9 @@ class LineChange(NamedTuple):
             return self.line
         if self.stored is None or self.record is None or _is_same(self.stored, self.record):
             return None
-        # The line of ``default`` was removed, but a command has changed that user too. Resetting it
-        # would leave the node without a password, so remove only the line's passwords.
+        # ``default`` was removed from the ACL file, but ACL SETUSER has also changed that user.
+        # Resetting the user would leave the node without a password. So remove only the passwords
+        # that came from the file.
         kept = (each for each in self.stored.passwords if each not in self.record.passwords)
         return replace(self.stored, passwords=tuple(kept))
 
@@ -103,10 +106,10 @@ class LineChange(NamedTuple):
 def line_changes(
     store: KeyValueStore, lines: Iterable[User], named: Iterable[str]
 ) -> list[LineChange]:
-    """Return the lines of an ACL file that were added, edited or removed since last applied.
+    """Return the changes in an ACL file that the cluster has not applied yet.
 
-    ``lines`` are the users that the file defines now. ``named`` has the names of the users that it
-    defined before, from ``recorded_names``.
+    ``lines`` are the users that the file defines now. ``named`` are the names of the users that the
+    file defined earlier, as ``recorded_names`` returns them.
     """
     by_name: dict[str, User | None] = dict.fromkeys(named)
     # Convert the lines to their stored form, so that two spellings of the same rules are equal.
@@ -127,16 +130,20 @@ def line_changes(
 def recorded_names(store: KeyValueStore) -> list[str]:
     """Return the names of the users that the cluster has taken from an ACL file so far.
 
-    Users that are unchanged since the cluster's bootstrap count too. The caller holds the store
-    lock.
+    The users that were created together with the cluster have no record of their line in the file.
+    They are included for as long as they are unchanged. The caller holds the store lock.
     """
     first = filter(store.is_first_user, store.user_names())
     return sorted(map(decode_arg, {*first, *store.file_user_names()}))
 
 
 def first_text(store: KeyValueStore, name: bytes) -> bytes:
-    """Return a user's stored rules, or b"" if the user changed after the cluster's bootstrap."""
-    # Read the text before the check, because another thread may change the user in between.
+    """Return the rules that a user was given when the cluster was created.
+
+    Returns b"" if the user was added or changed later, because only the current rules are stored.
+    """
+    # Read the rules first, and call ``is_first_user`` afterwards. In the other order, another
+    # thread could change the user in between, and we would return the changed rules.
     text = store.system_value(USER + name)
     return text if text and store.is_first_user(name) else b""
 

@@ -1,9 +1,11 @@
-"""Converts ACL command rules to and from their stored form, which uses the categories of 0.6.0.
+"""Converts ACL rules to and from their stored form, which is what version 0.6.0 understands.
 
-Some commands are in other ACL categories in this version than in 0.6.0. A stored user must keep its
-permissions, and nodes of both versions must agree on them. So wherever a list of rules would mean
-different things in the two versions, a rule that names the command is added. This happens both when
-a user is stored and when it is loaded.
+Some commands have moved to other ACL categories since 0.6.0. A rule such as ``+@read`` therefore
+allows different commands in the two versions. But a stored user must keep its permissions, and
+nodes of both versions must agree on them.
+
+The conversion appends a rule such as ``-memory|stats`` for each command that would differ. It runs
+both when a user is stored and when it is loaded.
 
 This module does no I/O. ``kvstore/access/command_rules.py`` has the current categories.
 """
@@ -18,8 +20,8 @@ from kvstore.commands import registry
 
 _Categories = Mapping[str, Iterable[str]]  # the categories of each command or subcommand
 
-# The ACL categories that version 0.6.0 gives to these commands. This version gives them other
-# categories. Some subcommands of CLUSTER differ too, but are left out because they only return an
+# The commands whose ACL categories have changed since version 0.6.0, with their categories in
+# 0.6.0. Some CLUSTER subcommands have changed too, but are not listed because they only return an
 # error.
 _STORED_CATEGORIES: Final[_Categories] = {
     "delex": ("keyspace", "write", "fast"),
@@ -44,18 +46,23 @@ _CURRENT_CATEGORIES: Final[_Categories] = {
 
 
 def to_stored(rules: Sequence[str]) -> list[str]:
-    """Convert rules to ones that allow the same commands under the categories of version 0.6.0."""
+    """Convert ACL rules to their stored form, which uses the categories of version 0.6.0.
+
+    The result allows the same commands as ``rules``.
+    """
     return [*rules, *_category_fixup_rules(rules, _CURRENT_CATEGORIES, _STORED_CATEGORIES)]
 
 
 def from_stored(rules: Sequence[str]) -> list[str]:
-    """Convert stored rules, which use the categories of 0.6.0, to the current categories.
+    """Convert ACL rules from their stored form, which uses the categories of version 0.6.0.
 
-    The result allows the same commands, except that it may allow more HELP subcommands.
+    The result uses the current categories, and allows the same commands. The only difference is
+    that it may also allow subcommands such as CONFIG HELP.
     """
     added = _category_fixup_rules(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
-    # In 0.6.0, -@dangerous also denies four HELP subcommands, such as CONFIG HELP. Don't preserve
-    # such denials, or every user with -@dangerous would get four extra rules.
+    # In 0.6.0, -@dangerous also denies four HELP subcommands, such as CONFIG HELP. Denying them
+    # here too would add four rules like ``-config|help`` to every user with -@dangerous. So leave
+    # those rules out.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
 
@@ -77,8 +84,8 @@ def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categ
         at, read_at = deciding(name, meant), deciding(name, read)
         if rules[at][0] != rules[read_at][0]:
             added.append(rules[at][0] + name)
-        # A denial that was just appended would override later exceptions such as +cmd|arg, so
-        # append those exceptions again.
+        # The lines above may have appended ``-cmd``. That would override an exception such as
+        # ``+cmd|arg`` in ``rules``, so repeat those exceptions after it.
         if at != read_at and rules[at][0] == "-":
             added += [rule for rule in rules[at:] if rule.startswith(f"+{name}|")]
     return added

@@ -268,7 +268,7 @@ class User:
 
     @property
     def level(self) -> int:
-        """The cluster level from which all members understand ``stored_text``."""
+        """The cluster level (feature version) that members need to parse this user's rules."""
         rules = [rule for each in (self, *self.selectors) for rule in each.command_rules]
         return max([SELECTORS_LEVEL if self.selectors else USERS_LEVEL, *map(level_of_rule, rules)])
 
@@ -325,9 +325,10 @@ _DENIAL_ORDER: Final = ("command", "key", "channel")
 
 
 def _denial_rank(denial: Denial) -> tuple[bool, int, int]:
-    """Return a sort key that is highest for the denial whose request passed the most checks.
+    """Return a sort key for a denial: the more ACL checks were passed before it, the higher.
 
-    If all of a user's selectors deny a request, that denial is reported, as the most informative.
+    If all of a user's selectors deny a request, the client is told the denial with the highest key,
+    because it is the most informative.
     """
     return bool(denial.option), _DENIAL_ORDER.index(denial.reason), denial.at
 
@@ -362,7 +363,8 @@ def parse_stored_user(name: str, text: str) -> User:
     builder = _UserBuilder(User(name), is_stored=True)
     for rule in _join_selectors(encode_arg(text).split(b" ")):
         try:
-            # Versions up to 0.6.0 accept "+client|" as "+client", and store it that way.
+            # Versions up to 0.6.0 accept "+client|" to mean "+client", and store the rule with its
+            # trailing "|". Remove that character.
             builder.apply(_EMPTY_SUBCOMMAND.sub(rb"\1", rule))
         except BadRequestError:
             # Another version stored this rule. An unknown command rule can be skipped, because that
@@ -374,7 +376,10 @@ def parse_stored_user(name: str, text: str) -> User:
 
 
 def replicated_user(name: str, text: bytes | None) -> User | None:
-    """Parse a user from the value of its system key. If that is unset, only ``default`` exists."""
+    """Parse a user from ``text``, its rules in the replicated state.
+
+    If no rules are stored, return the built-in user for ``default``, and None for any other name.
+    """
     if text:
         return parse_stored_user(name, decode_arg(text))
     return default_user() if name == DEFAULT_USER else None
@@ -433,7 +438,8 @@ class _UserBuilder:
     """Builds a User rule by rule. The time for one rule does not depend on the rules before it."""
 
     def __init__(self, user: User, *, is_stored: bool = False) -> None:
-        self._is_stored = is_stored  # whether the rules come from the state
+        # True if the rules come from the replicated state, and not from a command or a file.
+        self._is_stored = is_stored
         self._load(user)
 
     def _load(self, user: User) -> None:
@@ -446,8 +452,8 @@ class _UserBuilder:
         self._channels = dict.fromkeys(user.channels)
         self._command_rules = {rule[1:]: rule for rule in user.command_rules}  # by target
         self._selectors = list(user.selectors)
-        # The bytes that the rules so far have added to the user, by kind (passwords, keys and so
-        # on). With these, ``with_rules`` rejects a huge ACL SETUSER before it has parsed all of it.
+        # The size of what the rules have added so far, by kind: "passwords", "keys" and so on.
+        # ``with_rules`` checks these sizes to reject a huge ACL SETUSER without parsing all of it.
         self.added_bytes: Counter[str] = Counter()
 
     def build(self) -> User:
@@ -498,7 +504,9 @@ class _UserBuilder:
             case b"reset":
                 self._load(User(self._name))
             case b"sanitize-payload" | b"skip-sanitize-payload" | b"alldbs":
-                pass  # RESTORE always checks its payload, and every user may use all databases
+                # These rules are accepted, but have no effect. RESTORE always checks its payload
+                # here, and every user may use all databases anyway.
+                pass
             case _ if _is_database_rule(token):
                 raise BadRequestError(
                     "this server can't limit a user to some databases. Use key patterns, or "
@@ -575,7 +583,11 @@ def _is_database_rule(token: bytes) -> bool:
 
 
 def _join_selectors(rules: Iterable[bytes]) -> Iterator[bytes]:
-    """The rules, with each selector joined into one. Raises BadRequestError if one is unclosed."""
+    """Yield the ACL rules, joining a selector that spans several arguments into one rule.
+
+    For example, ``(+get`` and ``~a*)`` become ``(+get ~a*)``. Raises BadRequestError if a
+    parenthesis is never closed.
+    """
     tokens: list[bytes] = []
     for rule in rules:
         if tokens or (rule[:1] == b"(" and rule[-1:] != b")"):

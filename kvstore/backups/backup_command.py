@@ -70,16 +70,16 @@ class BackupCommand:
             return ""
 
     def run_if_due(self, backup: Path | None) -> None:
-        """Start the command for ``backup``, if that backup still has to be copied.
+        """Start ``--backup-command`` to copy ``backup`` off-site, unless it was copied already.
 
-        Nothing is started while the command is running, or within RETRY_S after it has failed for
+        Does nothing while the command is still running, or within RETRY_S after it has failed for
         this backup. ``backup`` is None if this node has no backup to copy. Raises OSError.
         """
         if self.in_use is not None:
             return
         if backup is None or backup.name == self.last_copied():
-            # This node has nothing left to copy, so an earlier failure no longer matters. Another
-            # node may have taken over.
+            # Forget any earlier failure, because this node has nothing left to copy. For example,
+            # another node may be making the backups by now.
             self._failure = ""
         elif backup != self._failed or self._clock.now_s() >= self._retry_s:
             self.in_use = backup
@@ -91,11 +91,11 @@ class BackupCommand:
                 self._finish(backup, "could not be started: the task limit is reached")
 
     def alarm_text(self) -> str:
-        """Return the alarm text if the command's program is missing or has failed; otherwise "".
+        """Return an alarm text if ``--backup-command`` can't be found or has failed; else "".
 
-        Every node that may have to make backups checks that the program exists, so that a missing
-        program shows before a failover. That is only an alarm, and the node still starts: a missing
-        upload tool must not cost the cluster its majority.
+        Any voter may have to take over the backups. So all voters check that the program exists,
+        and the operator learns of a missing one early. The node starts anyway: if nodes refused to
+        start for lack of an upload tool, the cluster could lose its majority.
         """
         if not self._settings.learner and shutil.which(self._settings.backup_command[0]) is None:
             problem = "names a program that is missing or not executable"
@@ -119,7 +119,8 @@ class BackupCommand:
             draft = self._record.with_suffix(f".{self._node.identity.member_id}")
             try:
                 draft.write_text(f"{backup.name}\n")
-                # The file is not synced. If a crash loses it, the backup is only copied again.
+                # This record of the last copied backup needs no fsync. If a crash loses the record,
+                # the worst result is that the backup is copied a second time.
                 draft.replace(self._record)
             except OSError as error:
                 failure = f"ran, but that could not be recorded: {error.strerror}"

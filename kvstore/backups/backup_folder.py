@@ -1,20 +1,19 @@
 """``BackupFolder``: lists the scheduled backups in ``--backup-to``, and chooses which to delete.
 
 Rule 1: a backup is deleted only if it has the kind of name that scheduled backups get. That name
-includes the cluster's id, so that several clusters can share a folder.
-Rule 2: backups are ordered by their log index and not by date, so that a wrong clock can't get the
-newest ones deleted. A damaged backup counts as the oldest. A backup that this node may not read, or
-whose format is too new for it, is not counted.
-Rule 3: a node that no longer makes the backups does not keep its old ones for ever. It deletes one
-when the nodes together have ``--backup-keep`` newer ones, and it is older than that many intervals
-of ``--backup-every``.
-Rule 4: the only thing that may *displace* backups, which means deleting them for lack of space, is
-a new backup. It displaces as few as it needs, the oldest first, and never the newest good one. If
-the new backup then fails, the next attempt may displace more only if the data has grown. The file
-``kv-CLUSTER.displaced`` records the size for which room was made, so that a restarted node knows it
-too, and so do other nodes that share the folder.
-Rule 5: after a restore, the folder may still have backups of the old cluster, which had another id.
-Under rule 4 they are displaced before this cluster's good backups. Nothing else deletes them.
+includes the cluster's id, so that several clusters can share a folder. Rule 2: backups are ordered
+by their log index and not by date, so that a wrong clock can't get the newest ones deleted. A
+damaged backup counts as the oldest. A backup that this node may not read, or whose format is too
+new for it, is not counted. Rule 3: a node that no longer makes the backups does not keep its old
+ones for ever. It deletes a backup once two things hold. The nodes together have ``--backup-keep``
+newer backups, and the backup's age exceeds ``--backup-keep`` times ``--backup-every``. Rule 4: the
+only thing that may *displace* backups, which means deleting them for lack of space, is a new
+backup. It displaces as few as it needs, the oldest first, and never the newest good one. If the new
+backup then fails, the next attempt may displace more only if the data has grown. To detect that
+growth, the file ``kv-CLUSTER.displaced`` records how large the data was at the deletion. Restarted
+nodes, and other nodes that share the folder, read it too. Rule 5: after a restore, the folder may
+still have backups of the old cluster, which had another id. Under rule 4 they are displaced before
+this cluster's good backups. Nothing else deletes them.
 
 Only the thread ``backups`` uses this module, because the folder may be on another machine, and any
 access to it may hang.
@@ -91,7 +90,8 @@ class BackupFolder:
         try:
             membership = read_header(path).membership
         except (OSError, StateDbError):
-            return False  # it probably belongs to another user, so it must not be deleted
+            # An unreadable backup probably belongs to another user, and must not be deleted.
+            return False
         members = self._node.status().members
         return any(each.member.member_id.encode() in membership for each in members)
 
@@ -113,11 +113,11 @@ class BackupFolder:
         return [each for each in paths if named_unix_s(each.name) and not self._is_ours(each)]
 
     def list_replaced(self) -> list[Path]:
-        """Return the backups of a cluster that this one replaced by a restore, the oldest first.
+        """Return the backups of the old cluster that a restore has replaced, the oldest first.
 
-        A cluster that has made a backup since this cluster's oldest one is left out, because it
-        evidently still runs. It may have the same addresses, such as 127.0.0.1, on another machine.
-        Raises OSError.
+        A cluster on another machine can look like that old cluster, if both use addresses such as
+        127.0.0.1. So a cluster is skipped if it has a backup newer than our oldest one, which shows
+        that it still runs. Raises OSError.
         """
         own_dates = [_split_name(path.name)[0] for path in self.list_paths()]
         foreign = {path: _split_name(path.name) for path in self.list_foreign()}
@@ -136,9 +136,10 @@ class BackupFolder:
             if (header := read_backup_header(path)) is None:
                 return False
             former = Membership.decode(header.membership).members
-            # This system key is set once, when a cluster is first created, and restores keep it.
-            # Revisions start from the clock, so the key's revision identifies where the data came
-            # from.
+            # Identify the origin of the data by the revision at which PEER_AUTH_REQUIRED was set.
+            # That internal key is set once, when a cluster is created, and restores keep it. A new
+            # cluster's revisions start at the current time, so unrelated clusters have different
+            # numbers here.
             origin = read_system_version(path, PEER_AUTH_REQUIRED)
         except (OSError, ValueError, StateDbError):
             return False
@@ -165,18 +166,18 @@ class BackupFolder:
         return [*damaged, *good][:-1]
 
     def growth_since_displacement(self, size_bytes: int) -> int | None:
-        """Return how much the data has grown since old backups were deleted for a new one.
+        """Return by how many bytes the data has grown since old backups were deleted for space.
 
-        ``size_bytes`` is the data's size now. Returns None unless old backups were deleted to make
-        room and no backup has succeeded since. Raises OSError.
+        ``size_bytes`` is the data's size now. Returns None if no backups were deleted for space
+        since the last successful backup. Raises OSError.
         """
         try:
             return max(0, size_bytes - int(self._displaced_mark.read_bytes()))
         except FileNotFoundError:
             return None
         except ValueError:
-            # The file has no size in it, as version 0.12.0 writes it. Use the size of the newest
-            # good backup instead.
+            # The ``.displaced`` file should hold the data's size at the deletion, but version
+            # 0.12.0 leaves it empty. Use the size of the newest good backup instead.
             sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
             return max(0, size_bytes - sizes[-1]) if sizes else 0
 
@@ -185,8 +186,8 @@ class BackupFolder:
 
         Their space is free when this returns. Raises OSError.
         """
-        # Record the deletion before it begins. The file is empty at first, because the disk may
-        # have no room for its content until the backups are gone.
+        # Create the ``.displaced`` file before deleting anything, so that a restarted node knows of
+        # the deletion. Write its content only afterwards, because until then the disk may be full.
         self._displaced_mark.write_bytes(b"")
         for path in paths:
             path.unlink(missing_ok=True)
@@ -195,9 +196,10 @@ class BackupFolder:
         self._displaced_mark.write_bytes(b"%d" % size_bytes)
 
     def on_verified(self) -> None:
-        """Record that a new backup has succeeded, so the next may delete old ones to make room.
+        """Record that a backup has succeeded. Raises OSError.
 
-        Raises OSError.
+        After a failed backup, deleting more old backups for space is restricted, so that repeated
+        failures don't delete them all. This call lifts that restriction.
         """
         self._displaced_mark.unlink(missing_ok=True)
 
@@ -222,9 +224,12 @@ def find_superseded(
 ) -> list[Backup]:
     """Return this node's backups that can be deleted because the nodes have enough newer ones.
 
-    Such a backup is older than ``oldest_unix_s``, and is not among the ``keep`` newest of all
-    nodes. A backup that another node lists too is in a shared folder. It is left out here, because
-    the node that makes the next backup deletes it.
+    A backup is returned if all of this holds:
+
+    - It is older than ``oldest_unix_s``.
+    - It is not among the ``keep`` newest backups, counting those of all nodes.
+    - No other node lists it. A backup that two nodes list is in a shared folder, and the node that
+      makes the next backup deletes it.
     """
     newest = sorted({*others, *(each.known for each in own)})[-keep:]
     return [

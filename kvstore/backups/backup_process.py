@@ -42,9 +42,9 @@ def back_up_in_child(
 ) -> None:
     """Have a child process write the saved state to ``path``, sync it, and verify it.
 
-    The node can't save while the child reads the state file. So if ``path`` is on another disk,
-    which may be slow, the child first makes a copy in the data directory. The child is killed once
-    ``stopping`` is set.
+    While the child reads the state file, the node can't save its state. That pause must be short,
+    but ``path`` may be on a slow disk. So unless ``is_on_data_disk``, the child first makes a quick
+    copy in the data directory. The child is killed once ``stopping`` is set.
 
     Raises StateError if the child fails, or OSError if it can't be started.
     """

@@ -93,8 +93,8 @@ class BackupSchedule:
         # The folder's backups as last listed, the oldest first.
         self._backups: Sequence[Backup] = ()
         self._is_on_data_disk = False
-        # Whether the backup disk has been full at every check since a backup last found no room on
-        # it.
+        # Set when a new backup does not fit and the backup disk is full. Cleared as soon as a check
+        # finds free space on that disk.
         self._has_stayed_full = False
         self._command = BackupCommand(host.settings, host.node, host.clock)
         # When the last good backup was made. With --backup-command, only a copied backup counts.
@@ -164,7 +164,10 @@ class BackupSchedule:
         self._host.peer_backups.announce([each.known for each in self._backups if each.is_good])
 
     def back_up_if_due(self) -> None:
-        """Make a backup if one is due and it is this node's task. Set an alarm if that fails."""
+        """Make a backup if one is due and this node is the one that makes the backups.
+
+        Sets an alarm if the backup fails.
+        """
         try:
             # ``is_due`` can fail too, because it reads the folder, which may be on another machine.
             if self.is_due() and is_backup_node(self._host.node.status()):
@@ -177,7 +180,8 @@ class BackupSchedule:
                 text += self._advise_on_room()
             self._host.health.set_alarm(Code.BACKUP_FAILS, text)
         else:
-            # Clear the alarm even if this node has made no backup: another node may have made it.
+            # Clear the alarm even if this node did nothing, because another node may have made the
+            # backup that failed here.
             self._host.health.set_alarm(Code.BACKUP_FAILS, "")
 
     def _advise_on_room(self) -> str:
@@ -243,10 +247,10 @@ class BackupSchedule:
 
     @contextmanager
     def _make_room(self) -> Iterator[None]:
-        """Reserve disk space for a new backup, and delete old backups if it would not fit.
+        """Reserve space for a new backup, and delete old backups if the backup disk is too full.
 
-        Space is reserved on the data directory's disk even if the backup goes to another disk,
-        because the state is first copied within the data directory.
+        The space is reserved on the data directory's disk, even if the backup goes to another disk.
+        That is because the state is first copied within the data directory.
         """
         size_bytes = self._disk.measure().state_bytes
         missing_bytes = self._missing_bytes(size_bytes)
@@ -260,8 +264,9 @@ class BackupSchedule:
     def _choose_displaced(self, size_bytes: int, missing_bytes: int) -> dict[Path, int]:
         """Choose the old backups to delete so that a new one fits, with the bytes that each frees.
 
-        Raises NoRoomError if deleting would not free enough, or is not allowed yet. May also raise
-        another OSError.
+        Raises NoRoomError if deleting would not free enough. Also raises it if deleting seems
+        unwise: an earlier deletion did not help, or the disk may be full only briefly. May also
+        raise another OSError.
         """
         chosen: dict[Path, int] = {}
         for path in self._folder.list_displaceable():
@@ -269,13 +274,14 @@ class BackupSchedule:
                 break
             if path != self._command.in_use and (freed_bytes := _bytes_freed_by_deleting(path)):
                 chosen[path] = freed_bytes
-        # If backups were already deleted for an attempt that failed, delete more only as far as the
-        # data has grown since. The growth counts twice, because the state file may share this disk.
+        # A backup that keeps failing must not delete all old backups. So after a failed attempt,
+        # delete more only if the data's growth explains the missing space. Allow for twice the
+        # growth, because both the backup and the state file may have grown on this disk.
         growth_bytes = self._folder.growth_since_displacement(size_bytes)
         has_lost_room = growth_bytes is not None and missing_bytes > 2 * growth_bytes
-        # If the disk is full even without the new backup, another program may have filled it for
-        # just a few seconds. So delete more than one backup only if it stays full until the next
-        # attempt.
+        # Another program may fill the disk for just a few seconds, which should not cost us several
+        # backups. So if the disk is full and several backups would have to go, wait for the next
+        # attempt. Delete them only if the disk has stayed full until then.
         has_stayed_full, self._has_stayed_full = self._has_stayed_full, self._is_disk_full()
         must_wait = len(chosen) > 1 and self._has_stayed_full and not has_stayed_full
         if sum(chosen.values()) < missing_bytes or has_lost_room or must_wait:
@@ -339,7 +345,8 @@ class BackupSchedule:
         self._has_stayed_full = self._has_stayed_full and self._is_disk_full()
         size_bytes = max((each.file.size_bytes for each in self._backups), default=0)
         size_bytes = max(size_bytes, self._disk.last.state_bytes)
-        # Count the backups even on a node that makes none now, because it may have to take over.
+        # The disk needs room for the backups even if another node makes them now, because this node
+        # may have to take over that job.
         count = settings.backup_keep if self._is_on_data_disk else 0
         archive_text = backups_text = ""
         is_short = self._lacks_room_for_backups()
@@ -372,8 +379,8 @@ class BackupSchedule:
         """Start ``--backup-command`` for the newest backup, if that is this node's task."""
         if not self._settings.backup_command:
             return
-        # The node that made a backup copies it, even if another node has taken over the backups
-        # since. No other node may have the file.
+        # The node that made a backup runs the command for it, even if another node makes the
+        # backups by now. The file may exist only on the node that made it.
         is_maker = self._host.clock.now_s() - self._made_s < self._settings.backup_every_s
         is_responsible = is_maker or is_backup_node(self._host.node.status())
         # If the folder stays unreachable, that shows in the growing age of the last good backup.

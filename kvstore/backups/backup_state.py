@@ -26,9 +26,9 @@ def is_backup_node(status: NodeStatus) -> bool:
 def backup_member(status: NodeStatus) -> Member | None:
     """Return the member that should make the backups now; None if this node is not serving.
 
-    It is the follower with the lowest member id among those that this node can reach, or the leader
-    if there is no such follower. It is never the witness, which has no data. Nor is it a permanent
-    learner, which may be running beside an application without ``--backup-every``.
+    The choice is the reachable follower with the lowest member id, or the leader if there is no
+    such follower. The witness is never chosen, because it has no data. A permanent learner is never
+    chosen either, because it may have been started without ``--backup-every``.
     """
     if not status.is_serving:
         return None
@@ -73,15 +73,16 @@ class PeerBackups:
     def list_all(self) -> list[KnownBackup]:
         """Return the backups that the other nodes last announced, however long ago that was.
 
-        A node that has gone silent may still have its backups, so the archived log that follows
-        them must be kept.
+        An unreachable node's backups may still exist. A restore from one of them needs the log
+        written since, so this node must keep that log.
         """
         return [each for _, backups in self._lists.copy().values() for each in backups]
 
     def list_recent(self) -> list[KnownBackup]:
         """Return the backups that other nodes have announced within the last ANNOUNCEMENT_S.
 
-        The backups of a silent node may be lost, so they are no reason to delete this node's own.
+        This node deletes its old backups if other nodes have enough newer ones. An unreachable
+        node's backups must not count for that, because they may be lost.
         """
         oldest_s = self._node.clock.now_s() - ANNOUNCEMENT_S
         lists = self._lists.copy().values()

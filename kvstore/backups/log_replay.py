@@ -24,7 +24,8 @@ from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries
 from raft.storage.disk import create_owner_only_file, sync
 
-# A function that modifies a store, given with its header, and returns the updated header.
+# A function that takes a state file's header and its store, modifies the store, and returns the new
+# header.
 StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]
 
 

@@ -4,10 +4,10 @@ The Raft log keeps its old segments as an archive instead of deleting them
 (``raft/storage/log_archive.py``). A restore starts from a backup, and replays the archived log from
 there. This module deletes the segments that no restore needs any more.
 
-Rule 1: a segment that is older than the retention period is deleted, unless a restore to the start
-of that period needs it. Such a restore may start from a backup of any node. So while no backups can
-be made, all log since the last backup is kept.
-Rule 2: if the disk is short of space, segments are deleted sooner
+Rule 1: a restore to any time within the retention period must be possible. It starts from the last
+backup before that time, which may be on any node. So all log since the last backup before the
+period is kept, and older segments are deleted. If backups keep failing, the archive therefore keeps
+growing. Rule 2: if the disk is short of space, segments are deleted sooner
 (``kvstore/persistence/disk_budget.py``). The node then reports LOG_ARCHIVE_SHORT until those
 segments would have expired anyway.
 """
@@ -40,8 +40,9 @@ def remove_expired_segments(
     if not clock.is_synchronized:
         return
     oldest_ms = clock.now_ms() + clock.agreed_offset_ms - int(1000 * retention_s(settings))
-    # Ignore backups that have expired and are not among the --backup-keep newest. A node that has
-    # gone silent would otherwise keep them in the list for ever.
+    # An unreachable node never reports that it has deleted a backup, so we would keep the log for
+    # that backup for ever. Therefore consider only the backups within the retention period, and the
+    # --backup-keep newest.
     newest = sorted({*backups})[-settings.backup_keep :]
     backups = [each for each in backups if each in newest or each.unix_ms > oldest_ms]
     oldest = min(backups, key=lambda base: base.unix_ms, default=None)
@@ -51,16 +52,16 @@ def remove_expired_segments(
         disk.forget_cut(needed.applied_index + 1)
     ranges = archived_ranges(settings.data_dir)
     unneeded = [each for each in ranges if needed is None or each.end <= needed.applied_index + 1]
-    # A segment's file time comes from this host's clock, which may have been ahead, so an old
-    # segment can look new. Therefore a segment also counts as expired if a later segment has
-    # expired, or if it precedes a backup from before the retention period.
+    # A segment's modification time can make it look too new, if this host's clock was ahead. So a
+    # segment also counts as expired in two more cases. Either a later segment has expired, or the
+    # segment is older than a backup that was made before the retention period.
     is_before_period = needed is not None and needed.unix_ms < oldest_ms
     while unneeded and not is_before_period and unneeded[-1].written_ms() >= oldest_ms:
         unneeded.pop()
     for segment_range in unneeded:
         segment_range.path.unlink(missing_ok=True)
-    # Measure the archive again. Otherwise the deleted segments would count both as free space and
-    # as archive that can still be deleted.
+    # Update the cached size of the archive. Otherwise the space just freed would count twice: once
+    # as free, and once as space that deleting segments could still free.
     disk.measure_archive()
 
 
@@ -75,10 +76,12 @@ def remove_archive(disk: DataDisk) -> None:
 def promised_archive_bytes(disk: DataDisk, settings: Settings) -> int:
     """Estimate the size of an archived log that covers the whole retention period.
 
-    If no segment was deleted for lack of space, this is the archive's present size. Otherwise it is
-    extrapolated from the rate at which log was written since the first deleted segment. One backup
-    interval is added to the period, because a restore starts from the backup before it. Raises
-    OSError.
+    Normally that is the archive's present size. If segments were deleted for lack of space, the
+    estimate is the average write rate times the period. The rate counts both the deleted and the
+    kept segments.
+
+    The period is extended by one backup interval, because a restore starts from the last backup
+    before the period. Raises OSError.
     """
     kept_bytes = disk.measure_archive()
     if (cut := disk.archive_cut) is None:

@@ -37,15 +37,16 @@ from raft.storage.log_archive import (
 )
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
-# A replay points out a large deletion to the operator. A write counts as one if it removed at least
-# this share of all keys and at least this many keys, or if it was a flush that left no key.
+# A point-in-time restore tells the operator of the last write that deleted many keys. Such a write
+# deleted at least _LARGE_SHARE of all keys. Unless it was a FLUSHDB or FLUSHALL, it must also have
+# deleted at least _LARGE_KEYS keys.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
-# A backup's name gets this prefix as long as the cluster has never had a backup with keys. It sorts
-# before every dated name. So if a cluster is started empty by mistake, its empty backup does not
-# look like the newest one in the bucket that backups are copied to.
+# If a cluster is started empty by mistake, its empty backups must not look like the newest ones in
+# the off-site bucket. So backups get this prefix, which sorts before every dated name, until the
+# cluster has made its first backup with keys.
 EMPTY_PREFIX: Final = "kv-0_empty_"
 _NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION", b"ONCE"}
 
@@ -98,13 +99,13 @@ class ClusterHistory(NamedTuple):
     cluster_id: str
     logs: Sequence[MemberLog]  # one for each member, the most up-to-date log first
     bases: Sequence[BaseBackup]  # the states from which a restore can start, the oldest first
-    # The latest time that can be restored: the present for the newest cluster, and the time of the
-    # last write for an older one.
+    # The latest time that can be restored. For the current cluster that is now. For a cluster that
+    # has since been replaced, it is the time of its last write.
     end_ms: int
     members: Collection[MemberId]  # the members whose logs were found
     committed_index: int  # the entries of ``logs[0]`` up to this index are known to be committed
     saved: StateHeader  # the header of the state file that belongs to ``logs[0]``
-    # True if the running cluster has confirmed that these logs lack no committed write.
+    # True if the running cluster has confirmed that ``logs`` contain every committed write.
     is_confirmed: bool = False
 
     def last_membership(self) -> Membership:
@@ -118,7 +119,8 @@ class ClusterHistory(NamedTuple):
     def needs_confirmation(self, unix_ms: int) -> bool:
         """Whether a restore to ``unix_ms`` has to ask the running cluster what was committed.
 
-        That is so if the time is after the saved state, and the logs are not those of a majority.
+        There is no need to ask if the logs of a majority of the members were found. Nor is there if
+        ``unix_ms`` is before the last write in the state file, which holds only committed writes.
         """
         saved_ms = self.saved.last_stamp_ms + self.saved.cluster_level.clock_offset_ms
         return saved_ms <= unix_ms and not self.last_membership().has_quorum(self.members)
@@ -137,7 +139,7 @@ class ClusterHistory(NamedTuple):
         last_index = self.logs[0].last[1]
         for index, unix_ms, _ in self.bases:
             if index <= reached:
-                continue  # this backup lies within the previous time range
+                continue  # the last range in ``spans`` already covers this backup
             reached, segment_range = index, None
             for segment_range in ranges_after(self.logs, index):
                 reached = segment_range.end - 1
@@ -173,10 +175,11 @@ class Replay:
         # The last write before the target time that deleted a large share of the keys.
         self.last_large_deletion: WriteSummary | None = None
         self.first_excluded_write: WriteSummary | None = None
-        # The latest time so far up to which all writes are known to be committed; 0 if there is
-        # none.
+        # All writes up to this Unix time are known to be committed. It rises during the replay, and
+        # starts at 0.
         self.certain_ms = 0
-        # The first client write after ``certain_ms``. A restore to that time would lose it.
+        # The first client write that may not be committed. It would be lost if the operator
+        # restored only up to ``certain_ms``, the last time that is known to be committed.
         self.first_uncertain_write: WriteSummary | None = None
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
@@ -216,12 +219,14 @@ class Replay:
         return header
 
     def _ends_at_last_committed(self, header: StateHeader, store: KeyValueStore) -> bool:
-        """Whether the replay should end here, at the last entry that is known to be committed.
+        """Whether the replay should end now, at the last entry that is known to be committed.
 
-        That is so if only a minority's logs are available, and this entry has exactly the target
-        time. Later writes of the same millisecond are then left out, because they may not be
-        committed. The alternative is to refuse this target time. But the operator would then have
-        to choose an earlier millisecond, and would lose this committed write.
+        This matters if we have the logs of only a minority, so that later entries may be
+        uncommitted. If the entry just applied has exactly the target time, the replay ends, and
+        omits later writes of the same millisecond.
+
+        Refusing the restore would be worse. The operator would have to choose an earlier
+        millisecond, and would lose this committed entry too.
         """
         is_last = store.applied_index == self._history.committed_index
         return is_last and _last_unix_ms(store) == self._unix_ms and not self._has_quorum(header)
@@ -231,21 +236,21 @@ class Replay:
             self.first_uncertain_write = WriteSummary(entry_ms, commands)
 
     def _has_quorum(self, header: StateHeader) -> bool:
-        """Whether the logs are those of a majority, so that every committed entry is in one."""
+        """Whether we have the logs of a majority, which together hold every committed entry."""
         return Membership.decode(header.membership).has_quorum(self._history.members)
 
     def _check_committed(self, header: StateHeader, index: int) -> None:
-        # A minority's logs may end with entries that were never committed, and that a later leader
-        # has replaced. Their entries are certain only up to ``committed_index``: as far as the node
-        # has saved its state, or the running cluster has confirmed them.
+        # If we have the logs of only a minority, their last entries may never have been committed.
+        # Only entries up to ``committed_index`` are safe: they are in a node's saved state, or the
+        # running cluster has confirmed them.
         if index > self._history.committed_index and not self._has_quorum(header):
             raise CommitUnconfirmedError(
                 "it is not sure yet that the last writes before that moment were committed"
             )
 
     def _record_first_excluded(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
-        # Looking ahead must not change the store, so reassemble long commands in a copy of its
-        # chunks.
+        # A long command is split over several log entries, and the store collects the pieces. These
+        # entries must not change the store, so join the pieces in a copy.
         chunks = ChunkAssembler(store.parts.saved())
         for entry in entries:
             joined = chunks.reassemble(entry, with_timestamp)
@@ -358,8 +363,8 @@ def find_histories(
                 cluster_id,
                 logs,
                 its_bases,
-                # Only the newest cluster's history reaches to the present. Each older one was
-                # replaced, so its history ends with its last write.
+                # The current cluster can be restored up to now. A cluster that has since been
+                # replaced can be restored only up to its last write.
                 now_ms if cluster_id == in_order[-1] else written_ms[cluster_id],
                 best_first,
                 saved_index[best],
@@ -398,7 +403,10 @@ def _scheduled_backups(
 def _owning_cluster(
     header: StateHeader, members: Mapping[str, Mapping[MemberId, MemberLog]]
 ) -> str:
-    """Return the id of the cluster that shares a member with this backup; "" if none does."""
+    """Return the id of the cluster that made the backup with this header; "" if it is unknown.
+
+    A cluster matches if one of its member ids appears in the backup's membership.
+    """
     with suppress(ValueError):
         theirs = {member.member_id for member in Membership.decode(header.membership).members}
         return next((cluster_id for cluster_id, its in members.items() if theirs & its.keys()), "")
@@ -443,9 +451,10 @@ def _is_committed_prefix(header: StateHeader, logs: Sequence[MemberLog]) -> bool
 
 
 def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
-    """Return each cluster's last scheduled backup before ``unix_ms``, and a few manual ones.
+    """Return the newest backups that were made before ``unix_ms``.
 
-    Scheduled backups are chosen by the date in their names, without reading them.
+    The result has one scheduled backup for each cluster id, and up to MANUAL_BACKUPS_SHOWN manual
+    backups. Scheduled backups are chosen by the date in their names, without reading them.
     """
     target = datetime.fromtimestamp(unix_ms / 1000, UTC)
     end = f"kv-{target:%Y%m%dT%H%M%SZ}"
@@ -462,7 +471,10 @@ def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
 
 
 def _empty_base_backup(logs: Sequence[MemberLog]) -> Iterator[BaseBackup]:
-    """Yield the empty state as a starting point for restores, if a log still begins at entry 1."""
+    """If the log is complete from entry 1, yield an empty state that stands in for a backup.
+
+    A restore can then replay the whole log, and needs no backup file.
+    """
     for segment_range in ranges_after(logs, 0):
         for entry in read_range(segment_range):
             if entry.kind is EntryKind.COMMAND:

@@ -61,7 +61,10 @@ class AdminClient:
     def request_at(
         self, address: Address, found: dict[str, object], line: str
     ) -> dict[str, object] | None:
-        """Like ``request``, but ``found`` is the client port's earlier reply to STATUS."""
+        """Like ``request``, for a node that has already answered STATUS on its client port.
+
+        ``found`` is that answer.
+        """
         refusal: dict[str, object] | None = None
         # A node reports its peer port even when it refuses STATUS for lack of a password.
         if isinstance(port := found.get("peer_port"), int):
@@ -96,8 +99,9 @@ class AdminClient:
                 return answer if isinstance(answer, dict) else None
         if self.auth.is_required():
             return refusal  # Don't fall back to the client port, which is not authenticated.
-        # Fall back to the client port. While a cluster is upgraded from an old version, its nodes
-        # may have different secrets, or none.
+        # The request on the peer port has failed, so try the client port. That is needed during an
+        # upgrade from an old version. The nodes may then have different cluster secrets, or none,
+        # and so can't authenticate on the peer port.
         answer = found if line == "STATUS" else request_as_client(address, line)
         if isinstance(answer, Silence) or answer.get("code") == AccessError.code:
             return refusal

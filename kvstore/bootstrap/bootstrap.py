@@ -4,16 +4,16 @@ To *found* a cluster is to create an empty one, and to *restore* one is to creat
 ``Bootstrap`` is a pure state machine: ``next_action`` says what to do, and ``on_answer`` takes the
 result. In each *round* it asks every known address once, and then decides.
 
-Rule 1: a node creates a cluster only if no node that it knows of belongs to one, if it ranks first
-among the nodes that may create one (see ``_rank``), and if all nodes that answer have heard from
-it. A node's rank is fixed when it starts. So if two nodes have heard of each other, one waits for
-the other.
+Rule 1: a node creates a cluster only under three conditions. No node that it knows of has a
+cluster. It ranks first among the nodes that may create one (see ``_rank``). And every node that
+answers has heard from it. A node's rank is fixed when it starts. So if two nodes have heard of each
+other, one waits for the other.
 
 Rule 2: a node does not create a cluster while a node that it knows of is silent. The silent node
 may be down with the cluster's data, and this node may look new only because its disk is not
-mounted. The exception is a restore with --primary, which goes ahead without unreachable nodes that
-it has never heard of. It still waits for a node that may have created a cluster since it last
-answered.
+mounted. A restore with --primary is less strict: it does not wait for an unreachable address in
+--join, unless some node is known to have been there. It still waits for a node that answered
+earlier and may have created a cluster since.
 
 Rule 3: nodes are identified by their ids, not by their addresses. Several addresses may lead to the
 same node, or to this node itself.
@@ -21,8 +21,9 @@ same node, or to this node itself.
 Rule 4: a node with --restore-from only ever enters a cluster that was restored from its backup. It
 recognizes such a cluster by the cluster id (see ``restored_cluster_id``).
 
-Rule 5: no empty cluster is founded while any node has --restore-from, or finds a stopped node's
-data beside its own directory (``kvstore/bootstrap/unused_data_dirs.py``).
+Rule 5: no empty cluster is founded while any node has --restore-from. Nor is one founded if a node
+sees the data directory of a stopped node next to its own. That node may just have been started with
+the wrong name or directory (``kvstore/bootstrap/unused_data_dirs.py``).
 
 ``kvstore/bootstrap/joining.py`` carries out the actions. ADR 54 has the reasons.
 """
@@ -47,11 +48,11 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.text.manual_links import cluster_command
 
-# How long a node with a backup waits for the first node in --join before it restores without it. In
-# Kubernetes, the DNS name of a new pod may take 30 s to resolve.
+# How long a node waits for the first node in --join to answer, before it restores its own backup
+# anyway. In Kubernetes, the DNS name of a new pod may take 30 s to resolve.
 RESTORE_WAIT_S: Final = 45.0
-# A node exits if another node's backup differs from its own for this long. A brief difference is
-# tolerated, because nodes that share one backup file notice its replacement at different times.
+# A node exits if it and another node have different --restore-from files for this long. A brief
+# difference is tolerated: if a shared file is replaced, the nodes notice that at different times.
 BACKUPS_DIFFER_S: Final = 5.0
 CALLERS_MAX: Final = 64
 _NONCE_DIGITS: Final = 8  # the random half of a restored cluster's id
@@ -68,7 +69,7 @@ def restored_cluster_id(random_id: str, backup: str) -> str:
 
 
 class Disk(Enum):
-    """The state of a data directory that has no cluster id yet."""
+    """What a node without a cluster finds on disk: nothing, or a half-created cluster."""
 
     EMPTY = auto()
     # Creating an empty cluster was interrupted after its first log entries were written. No other
@@ -79,15 +80,19 @@ class Disk(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LocalFiles:
-    """What this node finds in its files. They are read again before each round of requests."""
+    """What a node without a cluster finds in its data directory and its --restore-from file.
+
+    The node reads these again each time before it asks the other nodes.
+    """
 
     disk: Disk = Disk.EMPTY
-    # The digest of the --restore-from file, or "" if there is no readable one. It never changes
-    # between "" and a digest, because that would change which node gets to create the cluster.
+    # The digest of the --restore-from file, or "" if there is no readable one. Having a backup
+    # affects which node gets to create the cluster, and that must not change while a node runs. So
+    # a "" stays "", and a digest never becomes "".
     backup: str = ""
     backup_error: str = ""  # why the --restore-from file can't be read
-    # Set if a stopped node's data lies near this node's directory. This node then exits with this
-    # message rather than help to create an empty cluster.
+    # An error message, set if a stopped node's data is inside or beside this node's data directory.
+    # This node exits with that message rather than help to create an empty cluster.
     unused_data_error: str = ""
 
 
@@ -115,8 +120,9 @@ class Join:
 
     address: Address
     cluster_id: str
-    # Whether this node has --restore-from, but never met an unjoined node with a backup. The
-    # cluster was then restored earlier, and may have later writes than the backup.
+    # True if this node has --restore-from, but the cluster was restored before this start, and may
+    # have newer writes than the backup. We infer that from never having met another node that had a
+    # backup and was still waiting for a cluster.
     is_earlier_restore: bool = False
 
 
@@ -130,7 +136,8 @@ class Restore:
     """Decision: create a cluster from the backup with this digest."""
 
     backup: str
-    without: tuple[Address, ...] = ()  # the silent nodes in --join, which are not waited for
+    # The nodes in --join that did not answer. The restore goes ahead without them.
+    without: tuple[Address, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,8 +145,8 @@ class Wait:
     """Decision: pause, and then ask all addresses again."""
 
     reason: str
-    # The address of a node that blocks this node's restore, because it belongs to a cluster that is
-    # not known to come from the backup.
+    # Set if this node can't restore its backup, because the node at this address still belongs to a
+    # cluster that may have other data.
     old_member: Address | None = None
 
 
@@ -188,21 +195,27 @@ class Bootstrap:
             restores_alone=restores and settings.primary,
         )
         self._elapsed_s = 0.0  # the time from the start of the first round to this round
-        # The value of ``_elapsed_s`` since which some node's backup has conflicted with ours in
-        # every round; None if there is no conflict.
+        # When another node first reported a backup that conflicts with ours, as a value of
+        # ``_elapsed_s``. It is reset to None when the conflict ends.
         self._differs_since_s: float | None = None
         self._answers: dict[Address, Answer] = {}  # the answers in the current round
-        # The next three dicts are kept from round to round, and are keyed by member id.
-        self._callers: dict[str, Address] = {}  # the advertised addresses of nodes that asked us
-        # The *rivals* are the nodes that have a cluster or may create one. Each maps to the address
-        # at which it answered. A node that could not prove its id is keyed by that address.
+        # The next three dicts are keyed by member id. Unlike ``_answers``, they are not cleared
+        # when the node asks all addresses again.
+        # The advertised address of each node that has sent us MEMBER JOIN.
+        self._callers: dict[str, Address] = {}
+        # The nodes that have a cluster or may create one (*rivals*), each with the address at which
+        # it answered. If we could not learn a node's member id, its address serves as the key.
         self._rivals: dict[str, Address] = {}
-        self._heard: dict[str, UnjoinedNode] = {}  # each unjoined rival's latest self-description
+        # The latest reply to MEMBER JOIN of each node that has no cluster yet, but may create one.
+        self._heard: dict[str, UnjoinedNode] = {}
 
     # ---- Input ----
 
     def begin_round(self, elapsed_s: float, files: LocalFiles) -> None:
-        """Begin a new round of requests after a ``Wait``, and forget the last round's answers."""
+        """Forget the previous answers, so that all addresses are asked again.
+
+        Call this after ``next_action`` has returned ``Wait``.
+        """
         assert bool(files.backup) == bool(self._me.backup)
         self._elapsed_s, self._files, self._answers = elapsed_s, files, {}
         self._me = replace(self._me, backup=files.backup)
@@ -221,13 +234,14 @@ class Bootstrap:
                 self._remember(address, answer)
 
     def on_request(self, member_id: str, address: Address) -> UnjoinedNode:
-        """Record that another node has asked to join, and return this node's description."""
+        """Handle another node's MEMBER JOIN: note its address, and return our side of the reply."""
         fits = member_id in self._callers or len(self._callers) < CALLERS_MAX
         if fits and address != self._here:
             self._callers[member_id] = address
-        # A node creates a cluster only once all others list it in ``heard``. So we can veto an
-        # empty cluster by listing only the nodes that restore. This also stops versions before
-        # 0.9.0, which don't check by themselves whether another node wants a restore.
+        # A node creates a cluster only once all other nodes list it in their ``heard``. If we
+        # object to an empty cluster, we therefore leave out the nodes that have no --restore-from.
+        # That even stops versions before 0.9.0, which don't check whether another node wants a
+        # restore.
         allows_empty = not (self._me.restores or self._files.unused_data_error)
         heard = (node.boot_id for node in self._heard.values() if node.restores or allows_empty)
         return replace(self._me, known=tuple(self._callers.values()), heard=tuple(heard))
@@ -241,16 +255,17 @@ class Bootstrap:
             self._heard[node.member_id] = node
 
     def _forget_predecessors(self, address: Address, member_id: str) -> None:
-        """Forget the nodes that were at this address before ``member_id`` answered there.
+        """``member_id`` has answered at ``address``, so forget other ids seen at that address.
 
-        A new member id at an address means that the previous node has lost its data directory.
+        A node gets a new member id when it loses its data directory, so the old ids are gone.
         """
         for former in _ids_at(address, self._callers) - {member_id}:
             del self._callers[former]
         for former in _ids_at(address, self._rivals) - {member_id}:
             if former in self._callers:
-                # That node advertises a different address, so this address leads to several nodes.
-                # Look for the node at its own address from now on.
+                # ``former`` is not gone: it advertises another address. So ``address`` leads to
+                # several nodes, as a load balancer does. Ask ``former`` at its own address from now
+                # on.
                 self._rivals[former] = self._callers[former]
             else:
                 self._forget_rival(former)
@@ -300,18 +315,18 @@ class Bootstrap:
         return None
 
     def _has_wanted_data(self, member: ClusterMember) -> bool:
-        """Return whether this node may join the member's cluster.
+        """Return whether this node may join the cluster of ``member``.
 
-        A node with --restore-from may join only a cluster that was restored from its backup. If it
-        can't read the file, the backups that other nodes have reported count instead.
+        A node with --restore-from may join only a cluster that was restored from that backup. If
+        the node can't read its backup file, it accepts any backup that another node has reported.
         """
         me = self._me
         if not me.restores:
             return True
         heard = self._backups()
-        # With --primary, this node expects to do the restore itself, unless another node has the
-        # same backup or comes before it in --join. So an existing cluster can only be from an
-        # earlier restore, and its data may have changed since.
+        # This node has --primary, and no other node is expected to restore the backup: none has
+        # reported the same file, and none comes before us in --join. So the existing cluster comes
+        # from an earlier restore at best, and its data may have changed since.
         if me.restores_alone and me.backup not in heard and not self._follows_in_join():
             return False
         return any(
@@ -320,7 +335,7 @@ class Bootstrap:
         )
 
     def _backups(self) -> set[str]:
-        """Return the digests of the backups that other nodes reported while they were unjoined."""
+        """Return the hashes of the --restore-from files that other nodes have reported."""
         return {node.backup for node in self._heard.values() if node.backup}
 
     def _follows_in_join(self) -> bool:
@@ -334,10 +349,10 @@ class Bootstrap:
         return next((Ask(each) for each in addresses if each not in self._answers), None)
 
     def _heard_of(self) -> list[Address]:
-        """Return the addresses of the nodes that this node has met, or that other nodes have named.
+        """Return the addresses of the nodes that we have met, or that other nodes have named.
 
-        The address that a node advertises is left out if the node has already answered in this
-        round, possibly at another address.
+        A node that has just answered at one address need not be asked at a second one. So its
+        advertised address is left out.
         """
         answers = self._answers.values()
         answered = {a.member_id for a in answers if isinstance(a, UnjoinedNode | ClusterMember)}
@@ -350,7 +365,7 @@ class Bootstrap:
         return {at: each for at, each in self._answers.items() if isinstance(each, ClusterMember)}
 
     def _others(self) -> list[UnjoinedNode]:
-        """Return the other unjoined nodes that have answered in this round, without duplicates."""
+        """Return the other nodes whose latest answer says that they have no cluster, each once."""
         nodes = (each for each in self._answers.values() if isinstance(each, UnjoinedNode))
         return [*{node.boot_id: node for node in nodes if not self._is_me(node)}.values()]
 
@@ -399,7 +414,9 @@ class Bootstrap:
                 "data away",
                 address,
             )
-        # Wait instead of exiting, because the operator may be wiping the old nodes one at a time.
+        # We have a backup to restore, but the node at ``address`` still belongs to another cluster.
+        # Wait rather than exit, because the operator may be wiping that cluster's nodes one at a
+        # time.
         return Wait(
             f"waiting for {address}, which belongs to a cluster that is not known to come from "
             f"{self._settings.restore_from}. Nothing is restored while that node has a cluster's data: "
@@ -419,7 +436,7 @@ class Bootstrap:
         return Refuse(reason) if is_lasting else Wait(reason)
 
     def _backup_conflict(self, node: UnjoinedNode) -> str:
-        """Return why this node's backup conflicts with that of ``node``, or "" if it does not."""
+        """Return an error message if we and ``node`` may restore different backups; else ""."""
         if self._me.restores and node.restores and node.backup is None:
             return (
                 f"{node.node_id} restores too, but its version does not say which backup. Upgrade "
@@ -437,8 +454,8 @@ class Bootstrap:
     def _if_data_is_unused(self) -> Refuse | None:
         """Refuse to start if an empty cluster would be created beside a stopped node's data.
 
-        While some node is still silent, don't refuse yet. That node may have a cluster for this one
-        to join.
+        Don't refuse until all known nodes have answered. A node that has not answered may belong to
+        a cluster, which we could join instead.
         """
         nodes = (self._me, *self._others())
         would_be_empty = any(n.may_found for n in nodes) and not any(n.restores for n in nodes)
@@ -464,7 +481,7 @@ class Bootstrap:
         return [address for address in join if isinstance(self._answers[address], Silence)]
 
     def _missing(self) -> list[Address]:
-        """Return the silent addresses that must answer before this node may create a cluster."""
+        """Return the addresses whose answer we still need before we may create a cluster."""
         named = self._silent_in_join()
         if self._me.restores_alone:
             named = [address for address in named if self._answers[address] is Silence.HUNG]
@@ -527,8 +544,9 @@ class Bootstrap:
         if not self._me.backup:
             return Found()
         silent = self._silent_in_join()
-        # If all nodes have --primary and the backup, the first node in --join restores without
-        # waiting for the others. So the others wait for it for a while, to avoid a second cluster.
+        # All nodes may have been started with --primary and the same backup. The first node in
+        # --join then restores at once, even if it can't reach us. If we restored too, there would
+        # be two clusters, so wait for that node for a while.
         awaits_first = self._follows_in_join() and self._settings.join[0] in silent
         if awaits_first and self._elapsed_s <= RESTORE_WAIT_S:
             return Wait(
@@ -541,8 +559,8 @@ class Bootstrap:
 def _rank(node: UnjoinedNode) -> tuple[bool, bool, bool, str]:
     """Return the sort key that decides which node creates the cluster. The smallest key wins.
 
-    Nodes with --restore-from come first. Among them, a readable backup counts most, and then
-    --primary. The name breaks ties.
+    The criteria, in order, are: has --restore-from, can read that file, also has --primary, and has
+    the lowest name.
     """
     lacks_backup = node.restores and node.backup == ""
     return not node.restores, lacks_backup, not node.restores_alone, node.node_id

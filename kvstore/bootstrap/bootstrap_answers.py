@@ -1,4 +1,4 @@
-"""The answers that a node without a cluster can get when it asks another node's address.
+"""The answers that a node without a cluster can get when it contacts other nodes to find one.
 
 ``kvstore/bootstrap/joining.py`` builds these values from the replies, and
 ``kvstore/bootstrap/bootstrap.py`` bases its decisions on them.
@@ -29,24 +29,29 @@ class UnjoinedNode:
     """
 
     node_id: str
-    member_id: str  # identifies the node's data directory
+    member_id: str  # a random id, stored in the node's data directory
     boot_id: str  # identifies the node's process, and changes at each start
     may_found: bool  # whether it may create a cluster: it has --primary or --bootstrap-expect
-    known: tuple[Address, ...] = ()  # the addresses of the nodes that have sent it MEMBER JOIN
-    # The boot ids of the nodes that it has heard from, and would allow to create the cluster.
+    # The addresses of the nodes that have sent MEMBER JOIN to this node.
+    known: tuple[Address, ...] = ()
+    # The boot ids of the other nodes that this node has heard from, and that it allows to create
+    # the cluster.
     heard: tuple[str, ...] = ()
     restores: bool = False  # whether it was started with --restore-from
     # The digest of its --restore-from file, or "" if it has no readable one. None if the node is
     # older than 0.10.0, and reports no digest.
     backup: str | None = ""
-    # Whether it has both --restore-from and --primary. It then restores without waiting for nodes
-    # that it has never heard from.
+    # Whether the node has both --restore-from and --primary. Such a node restores its backup
+    # without waiting for nodes that have never answered.
     restores_alone: bool = False
-    is_creating: bool = False  # whether it has already decided to create the cluster
+    is_creating: bool = False  # whether the node has already decided to create the cluster
 
     @classmethod
     def from_reply(cls, reply: Mapping[str, object], member_id: str) -> UnjoinedNode | None:
-        """Parse a reply to MEMBER JOIN. Return None unless its sender is waiting to join too."""
+        """Parse a reply to MEMBER JOIN from a node that has no cluster either.
+
+        Returns None for any other reply.
+        """
         match reply.get("waiter"):
             case {
                 "node_id": str(node_id),

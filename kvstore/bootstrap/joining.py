@@ -71,8 +71,9 @@ log = logging.getLogger(__name__)
 # The status of a restoring node. Don't change it: nodes of version 0.9.0 match this text.
 RESTORING: Final = "this node restores a backup"
 _BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
-# The largest random offset for a restored cluster's first revision. Revisions start at the Unix
-# time in microseconds, so this equals about eleven days.
+# A restored cluster must not reuse revision numbers of the old cluster. If the clock is behind the
+# backup, it skips a random number of revisions, up to this many. Revisions are based on Unix time
+# in microseconds, so the limit corresponds to about eleven days.
 REVISION_JITTER_US: Final = 10**12
 
 
@@ -91,8 +92,8 @@ def load_or_create_identity(
     A node that has lost its disk may come back under the same name. So votes and log entries belong
     to the member id, which is chosen at random once for each directory.
 
-    If the directory belongs to a node of another name, ``may_be_renamed`` gives it the new name.
-    Otherwise this raises JoinError.
+    Raises JoinError if the stored name differs from ``node_id``. With ``may_be_renamed``, the
+    stored name is changed to ``node_id`` instead.
     """
     if disk.identity is None:
         disk.save_identity(Identity("", new_id(), node_id))
@@ -140,10 +141,11 @@ def wrong_role_error(settings: Settings) -> JoinError:
 
 
 def check_restore(settings: Settings, identity: Identity) -> None:
-    """Check that no restore is in the way of this start, and that --restore-from can be used.
+    """Check for an unfinished restore, and for an unreadable --restore-from file.
 
-    Raises JoinError if ``kv-cluster`` has an unfinished restore here, and this is not the restoring
-    node. Raises ConfigError if a node with --primary can't read its backup.
+    While ``kv-cluster`` is restoring this cluster, only the node that loads the backup may start.
+    For any other node this raises JoinError. Raises ConfigError if a node with --primary can't read
+    its backup.
     """
     data_dir = settings.data_dir
     if (identity.cluster_id or settings.restore_from is None) and is_being_restored(data_dir):
@@ -162,7 +164,8 @@ def check_restore(settings: Settings, identity: Identity) -> None:
             identity.cluster_id,
         )
     elif settings.primary:
-        # Only --primary needs the file. With --bootstrap-expect, another node may have it.
+        # A node with --primary must be able to read the backup itself. A node with
+        # --bootstrap-expect need not, because another node may restore the backup.
         check_file("--restore-from", settings.restore_from)
 
 
@@ -232,10 +235,11 @@ def enter_cluster(
     The cluster id is saved last, so no other node learns of a cluster whose creation was
     interrupted.
 
-    If this node creates a cluster without a backup, ``users`` become its first ACL users. They are
-    written atomically with the other first log entries. ``load``, if given, is called before that
-    to save the initial state, such as the data of a Redis. ``check_stop`` is called often during a
-    restore, and may raise an exception to abort it.
+    If this node creates a cluster without a backup, it first calls ``load``, if given. That
+    function saves the initial state, such as keys imported from Redis' data files. The node then
+    writes its first log entries atomically, with ``users`` as the first ACL users.
+
+    ``check_stop`` is called often during a restore, and may raise an exception to abort it.
 
     Raises JoinError, ConfigError, StateDbError, or whatever ``load`` raises.
     """
@@ -328,9 +332,10 @@ def await_decision(
 
 
 def _neighbors(settings: Settings) -> list[Address]:
-    """Return further addresses at which a restoring node looks for an existing cluster.
+    """Return the addresses to check for a running cluster before this node restores a backup.
 
-    They are the nodes in the ``cluster.json`` beside its data directory, unless --join is given.
+    They come from the ``cluster.json`` beside the data directory. The result is empty if the node
+    has no --restore-from, or if --join already names the nodes to check.
     """
     if settings.restore_from is None or settings.join_is_given:
         return []
@@ -338,15 +343,15 @@ def _neighbors(settings: Settings) -> list[Address]:
 
 
 def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
-    """Find out which node is at an address, and whether it belongs to a cluster.
+    """Find out which node is at ``address``, and whether it belongs to a cluster.
 
-    A node without a cluster is also sent MEMBER JOIN, from which it learns of this node.
+    If that node has no cluster, also send it MEMBER JOIN, so that it learns about us.
     """
     public = request_as_client(address, "STATUS")
     if isinstance(public, Silence):
         return public
-    # A node that is still waiting for a cluster reports no cluster id and requires no password. So
-    # either one suggests that the node has a cluster.
+    # A node probably has a cluster if it reports a cluster id or demands a password. A node that is
+    # still waiting for a cluster does neither.
     may_have_cluster = bool(public.get("cluster_id")) or public.get("code") == AccessError.code
     if public.get("status") not in ("OK", "ERROR"):
         return Silence.UNREACHABLE  # The answer is from a program that is not a node.
@@ -358,7 +363,7 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
         if node := UnjoinedNode.from_reply(reply, member_id):
             return node
         if reply.get("status") == "OK":
-            # The node has entered a cluster between our STATUS and our MEMBER JOIN.
+            # The node had no cluster when it answered STATUS, but has one now, and has admitted us.
             return _with_admission(ClusterMember(member_id, ""), reply)
     if not reply and "peer_port" in public:
         reply = {"message": "nothing on its peer port: let that port through the firewall"}
@@ -366,7 +371,10 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
 
 
 def _with_admission(member: ClusterMember, reply: Mapping[str, object] | None) -> ClusterMember:
-    """Return ``member`` with ``admission`` set according to its reply to MEMBER JOIN."""
+    """Return a copy of ``member`` that says whether it has admitted us to its cluster.
+
+    ``reply`` is the member's reply to our MEMBER JOIN, or None if it did not answer.
+    """
     if reply is None:
         return replace(member, admission=Admission.DEFERRED, message="nothing, when asked to join")
     if reply.get("status") == "OK":
@@ -390,9 +398,9 @@ class _FileReader:
         self._hashed: tuple[int, ...] = ()
 
     def read(self) -> LocalFiles:
-        """Return the current state of the files.
+        """Hash the --restore-from file again, and look for the data of stopped nodes.
 
-        Raises ConfigError or OSError if the backup was readable at first, but no longer is.
+        Raises ConfigError or OSError if an earlier call could read that file, but this one can't.
         """
         if (path := self._settings.restore_from) is not None and not self._backup_error:
             try:
@@ -460,11 +468,12 @@ def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
 def _restored_revision_base_ns(revision: int) -> int:
     """Return the Unix time from which a restored cluster's revision counter starts.
 
-    A cluster's revisions start at the Unix time in microseconds, so normally this returns the
-    current time. If the clock is behind the backup's ``revision``, they have to start above that
-    revision instead. But the old cluster, or another restore of the same backup, may have used the
-    revisions that directly follow it. A watcher that resumes from one of those would miss changes
-    here, so a large random offset is added.
+    Revisions start at the Unix time in microseconds, so normally this returns the current time.
+
+    If the clock is behind ``revision``, the backup's last revision, the counter must start above
+    that number instead. It skips a large random amount, because the old cluster or another restore
+    may have used the next numbers. If those numbers were reused, a watcher that resumes from one
+    would miss changes.
     """
     now_ns = time.time_ns()
     if now_ns // 1000 > revision:

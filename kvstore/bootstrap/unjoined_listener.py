@@ -60,13 +60,14 @@ class UnjoinedNodeListener:
         self.is_loading = False  # whether this start loads the data files of a Redis
         # Returns the progress of any slow work, such as loading a backup. Any thread may call it.
         self.progress: Callable[[], StepProgress | None] = lambda: None
-        # Whether the node is already a member with log entries, and only waits for its ACL users.
+        # True if the node is already a cluster member and has a log. It still can't serve clients,
+        # because it has not got the cluster's ACL users yet.
         self.has_log = False
         # The address of a node that blocks this node's restore, because it belongs to another
         # cluster.
         self.old_member: Address | None = None
-        # Called with the member id and address of a node that sends MEMBER JOIN, and returns this
-        # node's description. It runs on the thread of that peer's connection.
+        # The handler for MEMBER JOIN. It takes the sender's member id and address, and returns what
+        # to tell the sender about this node. It runs on the thread of the sender's connection.
         self.on_join_request: Callable[[str, Address], UnjoinedNode] | None = None
         self._began_s = clock.now_s()
         self._closing = False
@@ -161,8 +162,9 @@ class UnjoinedNodeListener:
                 is_loading=self.is_loading,
                 progress=self.progress(),
             )
-            # Even a member reports no cluster id here, or clients would believe its empty list of
-            # members. So ``has_data`` is how tools tell it from an empty node.
+            # This reply has an empty list of members, which clients would trust if it came with a
+            # cluster id. So the id is left out, even if this node has one. Tools read ``has_data``
+            # to tell such a node from an empty one.
             fields["has_data"] = self.has_log or self.is_loading
             if self.old_member is not None:
                 fields["restore_waits_for"] = str(self.old_member)
@@ -185,7 +187,11 @@ class UnjoinedNodeListener:
         return encode_line({"status": "ERROR", "code": error.code, "message": str(error), **more})
 
     def _describe_self(self, request: Sequence[bytes]) -> Mapping[str, object]:
-        """Return the extra fields that describe this node in its error reply to MEMBER JOIN."""
+        """Return the fields that describe this node to the sender of a MEMBER JOIN.
+
+        This node has no cluster to join, so it answers with an error. These fields are added to
+        that error.
+        """
         try:
             member_id = request[3].decode()
             address = Address(parse_host(request[4].decode()), parse_port(request[5].decode()))

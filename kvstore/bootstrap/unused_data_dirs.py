@@ -54,9 +54,10 @@ def unused_data_in(parent: Path) -> list[UnusedDataDir]:
 
 
 def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
-    """Return the data directories of stopped members near this node's own directory.
+    """Return the data directories of stopped members, inside or beside this node's directory.
 
-    Returns none if this node already belongs to a cluster, restores a backup, or runs in memory.
+    The list is empty if this node already belongs to a cluster, restores a backup, or runs in
+    memory.
     """
     if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
         return []
@@ -68,8 +69,8 @@ def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
 def data_dir_naming_warning(settings: Settings) -> str:
     """Return a warning if a new cluster may be the result of renaming a node, or else "".
 
-    This applies if an explicit --data-dir has the node's name, and a stopped node's data is in a
-    sibling directory.
+    For example, node2 is started with ``--data-dir data/node2``, and ``data/node1`` holds the data
+    of a stopped node.
     """
     parent = settings.data_dir.parent
     is_named_after_node = (
@@ -104,13 +105,17 @@ def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
         for address in settings.join
         if is_local_address(address.host)
     }
-    # Also leave out data that has this node's current name. An operator has moved that aside on
-    # purpose, so that the node is rebuilt from its cluster.
+    # Also skip a directory whose data belongs to a node with our current name. An operator must
+    # have renamed that directory on purpose, so that this node starts empty and copies the data
+    # from its cluster.
     return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 
 def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
-    """Return the error for refusing an empty start, with the flags that select each directory."""
+    """Return the error for a node that refuses to start empty, because it has found other data.
+
+    For each directory in ``found``, the text names the flags that would start the node with it.
+    """
     directories = ", ".join(str(each.directory) for each in found)
     flags = " or ".join(_flags(settings, each) for each in found)
     if _is_data_dir_explicit(settings):
@@ -126,7 +131,10 @@ def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDi
 
 
 def _rebuild_advice(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
-    """Return advice on rebuilding a node whose directory was renamed, as to NAME.broken, or ""."""
+    """Return advice on rebuilding a node whose data directory an operator has renamed.
+
+    An example is ``node1`` renamed to ``node1.broken``. Returns "" if no directory was renamed.
+    """
     names = dict.fromkeys(
         shlex.quote(each.node_id)
         for each in found

@@ -69,16 +69,18 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
 
 def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
     """Warn if the memory limit is very small. The nodes warn too, but only in their logs."""
-    # Ignore errors, because some flags are valid only together with those in cluster.json.
+    # These flags may look invalid here, because we parse them without the ones saved in
+    # cluster.json. So a parse error just means that there is no warning.
     with suppress(ConfigError):
         if warning := tiny_memory_warning(parse_settings(server_args or (), {}).memory_bytes_max):
             print_error(f"Warning: {warning}")
 
 
 def _variable_names_local_cluster(options: argparse.Namespace, server_script: Path) -> bool:
-    """Return whether KV_ENDPOINTS names the nodes that the local data directory holds.
+    """Return whether KV_ENDPOINTS names the cluster that lives in the local data directory.
 
-    The local manager is then used, because it can do more than a remote operator.
+    If so, ``kv-cluster`` manages that cluster through its files and processes. That allows more
+    actions than the network alone does.
     """
     try:
         if options.expected_endpoints and (options.data_dir / RECORD_NAME).exists():
@@ -149,8 +151,9 @@ def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> i
     elif creates_cluster_by_restore(options):
         _restore(manager, options)
     else:
-        # If there is no cluster, plain `status` fails with a message that says so. But scripts rely
-        # on `--action status` and on --json, so those list the default nodes as down instead.
+        # If there is no cluster, `kv-cluster status` fails with a message that says so. The forms
+        # that scripts parse, `--action status` and `--json`, don't fail in this way. They print the
+        # default nodes as down.
         is_report = options.action == "status" and not (
             options.json or options.wait or options.watch
         )
@@ -250,7 +253,10 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
 
 
 def _acl_file(source: str) -> Path:
-    """Return the path of the ACL file to import. Raises ConfigError if the source holds keys."""
+    """Return the path of the ACL file to import.
+
+    Raises ConfigError if ``source`` is a URL or a data file, because importing keys needs a login.
+    """
     if "://" in source or (Path(source).is_file() and not is_acl_file(Path(source))):
         raise ConfigError("--cluster-secret-file imports only an ACL file. Keys need a login")
     return Path(source)

@@ -54,17 +54,18 @@ PASSWORD_FILE: Final = Path("/etc/kv-store/password")  # the default if KV_PASSW
 REMOVED_NAME: Final = "removed"
 _KEPT_NAMES: Final = (REMOVED_NAME, "backups", "lost+found")
 SIZE_MIN: Final = 3
-# How long before-start waits for the list of members. That covers an election, and the time until a
-# changed secret has reached the nodes.
+# How long the hook ``before-start`` waits for the cluster to list its members. That is long enough
+# for an election, and for Kubernetes to deliver an updated Secret to all pods.
 MEMBERS_WAIT_S: Final = 90.0
 POLL_S: Final = 1.0
-# If the cluster is not seen serving for this long, before-stop lets the pod go, because there is no
-# service left to protect. An election is much shorter, and a changed secret reaches all pods in
-# about a minute.
+# The hook ``before-stop`` delays a pod's deletion while the majority depends on that pod. It gives
+# up if the cluster seems down for this long, because there is no service left to protect. Harmless
+# outages are shorter: an election takes seconds, and an updated Secret reaches all pods in about a
+# minute.
 OUTAGE_S_MAX: Final = 120.0
-# Kubernetes kills the before-upgrade and before-rollback jobs after 240 s, so that they can't
-# remove a member after Helm has given up. They stop waiting earlier than that, so they can still
-# report which node is not ready, and why.
+# How long the hooks ``before-upgrade`` and ``before-rollback`` wait for the nodes to be ready.
+# Kubernetes kills these jobs after 240 s, so that they can't remove a member after Helm has given
+# up. This limit is shorter, which leaves time to report which node is not ready, and why.
 JOB_WAIT_S_MAX: Final = 180.0
 _NO_CLUSTER: Final = "There is no cluster yet, so nothing is checked."
 _SKIP: Final = "skip this hook (helm: --no-hooks; Argo CD: sync with --strategy apply)"
@@ -79,17 +80,20 @@ def is_beyond(node_id: str, stateful_set: str, size: int) -> bool:
 def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, report: Report) -> None:
     """Move the data aside if this pod's node was removed from the cluster, so that it joins anew.
 
-    Raises ManagerError if a pod with an ordinal of ``size`` or more would join.
+    Only pods with an ordinal below ``size`` may join. Raises ManagerError for any other pod that is
+    not a member already.
 
-    This runs in an init container, so only once for each new pod. That is deliberate: a removed
-    node's container restarts until its pod is deleted, and must not join again in the meantime.
+    This must run in an init container, which runs once per pod. The main container of a removed
+    node keeps restarting until its pod is deleted. If this ran at each of those restarts, the node
+    would join again.
     """
     path = data / IDENTITY_NAME
     identity = decode_identity(path, path.read_bytes()) if path.exists() else None
     is_member = identity is not None and bool(identity.cluster_id)
     if identity is not None and is_member:
-        # Only a pod with an ordinal of SIZE_MIN or more can have been removed by scaling down. The
-        # others must not wait for the cluster, which can't serve without them after a full restart.
+        # Scaling down never removes the first SIZE_MIN pods, so they don't wait for the list of
+        # members. After a full restart they would wait in vain, because the cluster can't answer
+        # until they have started.
         may_be_removed = is_beyond(pod, pod.rpartition("-")[0], SIZE_MIN)
         status = _await_members(cluster, MEMBERS_WAIT_S if may_be_removed else 0)
         if may_be_removed and (failure := dns_failure(status)):
@@ -119,9 +123,10 @@ def _await_members(cluster: ClusterOperator, within_s: float) -> ClusterStatus:
 
 
 def _set_aside(data: Path) -> None:
-    """Move a node's files into the subdirectory REMOVED_NAME.
+    """Move the files of the data directory ``data`` into its subdirectory REMOVED_NAME.
 
-    The identity file moves last, so if this is interrupted, the next start of the pod finishes it.
+    The identity file moves last. After an interruption, the pod's next start therefore still finds
+    a removed node here, and moves the remaining files.
     """
     removed = data / REMOVED_NAME
     if (removed / IDENTITY_NAME).exists():
@@ -168,17 +173,18 @@ def before_stop(
 def shrink(
     cluster: ClusterOperator, stateful_set: str, size: int, report: Report, *, needs_all: bool
 ) -> None:
-    """Remove the members whose ordinal is ``size`` or more, once the remaining ones are ready.
+    """Remove the members whose pod ordinal is ``size`` or more.
 
-    With ``needs_all``, the remaining members must be ready even if none is removed. Raises
-    ManagerError if they are not, because the change would then be unsafe.
+    First wait until the members that stay are ready, and raise ManagerError if they don't become
+    ready. If there is nothing to remove, wait only if ``needs_all`` is set.
     """
     status = cluster.status()
     if has_no_cluster(status):
         report(_NO_CLUSTER)
         return
-    # Don't make a rollback wait for a primary, because the rollback may be what repairs the
-    # cluster. Wait only if members may have to be removed, or if we can't tell.
+    # A Helm rollback may be what repairs a cluster that has no primary, so it should not wait for
+    # one. It waits only if the cluster has more than ``size`` voters, or if we can't find out how
+    # many it has.
     is_hidden = not status.is_known or dns_failure(status)
     may_shrink = is_hidden or any((node.voters or 0) > size for node in status.nodes)
     seen = deque([status], maxlen=1)
@@ -197,7 +203,7 @@ def shrink(
             cluster.remove(name, report)
         except ManagerError:
             # The member may be gone despite the error. Another run of this hook may have removed
-            # it, or it was the primary, and removed itself before it could reply.
+            # it. Or the member was the primary, and removed itself before it could reply.
             if cluster.await_ready(()).member(name):
                 raise
         cluster.await_ready(staying)

@@ -33,7 +33,8 @@ _ROOT: Final = Path(MANUAL_ROOT)
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|tests/|bench"
 )
-# This section is meant for users, so it ranks normally although it is in a developer's page.
+# Searches rank developer pages lower. This section of such a page is exempt, because it is meant
+# for users.
 _FOR_USERS: Final = "Test your application"
 # An HTML anchor, which keeps links to a heading's former name working.
 _ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')
@@ -145,8 +146,9 @@ def _find_heading(query: str, page: str) -> str:
 def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]:
     """Choose the sections to show: the best match, and up to two more from other pages.
 
-    A further section is shown only if its heading has every significant word of the query. A word
-    such as "sessions" or "cache" has several meanings, and no ranking can tell which one is meant.
+    A query such as "sessions" or "cache" has several meanings, and the best match may have the
+    wrong one. So sections of other pages are shown too, if their heading has every significant word
+    of the query.
     """
     by_page = {found[0].page: found[0]}
     for section in found:
@@ -254,8 +256,8 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
         points = sum(scores) * sum(map(bool, scores))
         points *= 1 + _PHRASE_WEIGHT * _measure_phrase_overlap(query, section.heading)
         points *= _SECONDARY_WEIGHT if _is_secondary(section) else 1
-        # When searching one page, ignore the score of headings that equal the query, so that they
-        # keep their order. In the changelog, the newest release then comes first.
+        # If several headings of the one page searched equal the query, give them all the same
+        # score. They then appear in page order, which in the changelog is newest first.
         is_tied = is_named and len(page_names) == 1
         return is_named, not section.page.startswith("adr/"), 0 if is_tied else points
 

@@ -67,9 +67,9 @@ def significant_stems(text: str) -> set[str]:
 
 
 def query_terms(query: str) -> dict[str, set[str]]:
-    """Map each significant stem in the query to the stems of the manual's terms for it.
+    """Map each significant word of the query to its synonyms in the manual, all as word stems.
 
-    If a phrase has a synonym, each of its words gets it: "shut" and "down" both map to "stop".
+    The words of a phrase share its synonym: for "shut down", both words map to "stop".
     """
     terms: dict[str, set[str]] = {stem: set() for stem in significant_stems(query)}
     padded_query = f" {' '.join(stems(query))} "

@@ -132,9 +132,9 @@ def _did_you_mean(typed: str, known: Iterable[str]) -> str:
 
 
 def build_parser(name: str) -> argparse.ArgumentParser:
-    """Build the parser for one subcommand.
+    """Build the argument parser for one subcommand.
 
-    The options that it returns also have the flags of all other subcommands, at their defaults.
+    Its ``parse_args`` also fills in the defaults for the flags of all other subcommands.
     """
     row = SUBCOMMANDS[name]
     usage = ("%(prog)s", row.operand, "[FLAGS]" if row.flags else "")
@@ -222,7 +222,10 @@ def _take_operand(parser: argparse.ArgumentParser, name: str, options: argparse.
 
 
 def check_single_node(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Exit if start, stop or restart has a flag that requires a node's name, or forbids one."""
+    """Exit if the flags of start, stop or restart don't fit with naming a single node.
+
+    ``--force`` requires a node's name, and ``--witness`` can't be combined with one.
+    """
     if options.action not in ("start", "stop", "restart"):
         return
     if options.node_id == "":

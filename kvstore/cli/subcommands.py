@@ -107,7 +107,8 @@ class Subcommand:
     examples: tuple[str, ...]  # command lines, without the leading "kv-cluster"
     flags: Mapping[str, str] = field(default_factory=dict)  # each flag with its help text
     operand: str = ""  # the positional argument as the usage shows it, in brackets if optional
-    operand_flag: str = ""  # the flag that replaces the operand in the form --action NAME
+    # In the syntax ``--action NAME``, the positional argument is given with this flag instead.
+    operand_flag: str = ""
     starts_nodes: bool = False  # If true, flags for the servers may follow "--".
 
     @property

@@ -43,39 +43,47 @@ class SessionHandle:
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self._serials = itertools.count(1)
-        # One of the most recently issued serial numbers. All future ones are higher.
+        # The last serial number issued, or a slightly older one if threads race to set it. Either
+        # way, all future numbers are higher.
         self._last_serial = 0
-        # For each client call in progress, the lowest serial number that it may still send. The key
-        # is the ``caller`` object that identifies the call.
+        # Writes are numbered, and a retry sends the same number again. For each client call in
+        # progress, this has the lowest number that the call may still send. The key is the
+        # ``caller`` object that identifies the call.
         self._lowest: dict[object, int] = {}
 
     def begin(self, caller: object, lowest: int) -> int:
-        """Register a call, and return the lowest serial number that any call may still send.
+        """Register a call, and return the lowest write number that may still be sent or retried.
 
-        The result is sent with each write, so that the cluster can drop the cached replies of all
-        earlier writes. ``caller`` identifies the call. ``lowest`` is the lowest serial number that
-        this call will send, or 0 if it has no number yet.
+        The result covers all calls in progress. It is sent with each write, so that the cluster can
+        drop its cached replies to writes with lower numbers.
+
+        ``caller`` identifies the call. ``lowest`` is the serial number of the call's first write,
+        or 0 if that write has no number yet.
         """
         self._lowest[caller] = lowest or self._last_serial + 1
-        # Copy the dict, because other threads may change it during the iteration. Missing a call
-        # that registers meanwhile is harmless: its serial numbers are higher than ours.
+        # Copy the dict, because other threads may change it during the iteration. The copy may miss
+        # a call that begins right now. That can't affect the minimum, because a new call gets
+        # higher serial numbers than this one.
         return min(self._lowest.copy().values())
 
     def next_serial(self) -> int:
-        """Return the serial for a new write. The caller must have called ``begin`` first."""
+        """Return the sequence number for a new write. The caller must call ``begin`` first."""
         serial = self._last_serial = next(self._serials)
         return serial
 
     def end(self, caller: object) -> None:
-        """Unregister a call that has ended, so that the cluster may drop its cached replies."""
+        """Unregister a call that has ended, and so will not retry any of its writes.
+
+        Later writes then tell the cluster that it may drop the cached replies to this call.
+        """
         self._lowest.pop(caller, None)
 
 
 class Call:
     """One request, with the state that decides whether a retry is safe.
 
-    If a second write ``before`` or ``after`` is given, it is sent in one MULTI/EXEC with ``argv``.
-    Each of the two has its own serial number, so a retry applies neither twice.
+    ``argv`` is the command. ``before`` or ``after`` may give a second write, which is sent in the
+    same MULTI/EXEC. Each write has its own serial number, so a retry applies neither twice.
 
     ``open`` is true while the request still has to be sent or retried. Once it is false, ``reply``
     is the final result.
@@ -92,8 +100,8 @@ class Call:
         self._writes = [each for each in (before, argv, after) if each]
         # The index of the reply to ``argv`` within the reply to EXEC.
         self._answer_at = 1 if before else 0
-        # A transaction gets two QUEUED replies before the reply to EXEC. For a single command this
-        # is 0.
+        # How many replies come before the final one. A transaction has two writes, and each is
+        # answered with QUEUED before EXEC replies.
         self.more_replies = 2 if before or after else 0
         # ``wait_s`` is how long a command such as BLPOP may block. It is added to the timeout.
         self._reads, self.in_session, self.repeatable, self.wait_s = _classify_request(argv)
@@ -112,7 +120,7 @@ class Call:
 
     @property
     def argv(self) -> list[bytes]:
-        """The request whose reply the caller gets."""
+        """The main command, as opposed to an extra write that is sent before or after it."""
         return self._writes[self._answer_at]
 
     @property
@@ -135,7 +143,10 @@ class Call:
             self._session, self._serials = session, []
 
     def prepare(self, first_unanswered: int) -> None:
-        """Encode the next attempt into ``data``. A retry keeps the same serial numbers."""
+        """Encode the next attempt into ``data``.
+
+        A retry gives each write the same number as before, so the cluster can detect the duplicate.
+        """
         assert self._session is not None
         self._serials = self._serials or [self._session.next_serial() for _ in self._writes]
         self.data = b""
@@ -146,7 +157,7 @@ class Call:
             self.data += _EXEC
 
     def on_reply(self, reply: Reply) -> None:
-        """Record a node's reply, and set ``open`` to whether the request should be retried."""
+        """Record a node's reply. Afterwards ``open`` is True if the request should be retried."""
         if self.more_replies and isinstance(reply, list):
             reply = reply[self._answer_at]
         self.reply = reply
@@ -172,7 +183,10 @@ class Call:
         self.on_reply(OutcomeUnknownError(f"The answer was lost: {why}"))
 
     def on_session_refused(self, error: KVError) -> None:
-        """Handle the failure to open a client session: fail this call if it needs a session."""
+        """Fail this call with ``error`` if it is a write, because no session could be opened.
+
+        Reads need no session, and are not affected.
+        """
         if self.in_session:
             self.reply, self.open = error, False
             self._close()
@@ -189,9 +203,10 @@ class Call:
         if not self._maybe_done or not isinstance(reply, KVError) or not reply.definite:
             return
         # This error says that the last attempt was not applied, but an earlier attempt may have
-        # been. So report an unknown outcome. The exception is an error from executing a write in a
-        # session, such as WRONGTYPE. The cluster executes such a write only once, so the error is
-        # its real result.
+        # been. So report an unknown outcome.
+        #
+        # That does not apply if a write in a session got an error such as WRONGTYPE. The cluster
+        # executes that write only once, so the error is its real result.
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
             message = f"An earlier attempt may have been done. The last one was not: {reply}"
             self.reply = OutcomeUnknownError(message)
@@ -264,19 +279,21 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
         # The command is invalid, or only a newer server knows it. Let the server decide, and assume
         # that a retry is not safe.
         return False, False, False, 0.0
-    # SESSION OPEN is as safe to retry as a read, because a duplicate session just expires unused.
-    # PUBLISH, which has the flag "primary", is not: subscribers would get the message twice.
+    # A command with one of these flags can't be retried like a read. For example, PUBLISH has the
+    # flag "primary", and a retry would deliver its message twice. SESSION OPEN is exempted below,
+    # because a duplicate session just expires unused.
     changes = spec.flags & {"write", "admin", "script", "primary"}
     # CLIENT KILL is not safe to retry, because it would also kill the clients that have reconnected
     # since the first attempt.
     kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
     reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
-    # Retry a blocking command such as BLPOP like a read. If the server knows that its reply did not
-    # reach the client, it puts the popped element back.
+    # A blocking command such as BLPOP can be retried like a read. A lost reply does not lose the
+    # element, because the server puts the element back once it knows of the loss.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     if wait_s and spec.name == "XREADGROUP" and _has_noack(argv):
-        # The entries of a lost reply are in no pending list, so a retry would skip them. A session
-        # does not help, because a command can't block in one.
+        # Never retry a blocking XREADGROUP with NOACK. If its reply was lost, the entries count as
+        # delivered but are not pending, so a retry would skip them. A session would cache the reply
+        # for the retry, but commands in a session can't block.
         return False, False, False, wait_s
     reads |= wait_s > 0
     in_session = "write" in spec.flags and spec.name != "SESSION" and not reads

@@ -180,9 +180,10 @@ class KVStoreClient:
     ``LOGIN_VARIABLES`` in ``kvstore/client/login.py``.
 
     ``timeout_s`` covers a whole call with all its attempts. Every method may raise
-    ``NoPrimaryError`` (not done in time) or another error of ``kvstore.errors``. Writes may raise
-    ``OutcomeUnknownError`` if no answer came in time. Scripts, published messages and
-    administrative commands are never sent again if they may have been executed.
+    ``NoPrimaryError``, which means that the time ran out and nothing was executed, or another error
+    of ``kvstore.errors``. A write raises ``OutcomeUnknownError`` if it was sent but no answer came
+    in time. Scripts, published messages and administrative commands are never sent again if they
+    may have been executed.
 
     A value is a ``JSONValue``, and comes back as it was stored. What other clients have stored is read
     as JSON if it is JSON, and otherwise as text. A stored ``1.10`` becomes a subclass of ``float``, for
@@ -192,8 +193,8 @@ class KVStoreClient:
 
         any call                                +cluster
         writes                                  +session
-        ttl_s in incr, decr, append and cas     +multi +exec +set
-        keep_ttl in cas                         those, and +pexpiretime
+        incr, decr, append or cas with ttl_s    +multi +exec +set
+        cas with keep_ttl                       +multi +exec +set +pexpiretime
         locks                                   +set +gets +exists +delex
     """
 
@@ -454,7 +455,7 @@ class KVStoreClient:
                 raise TypeError(
                     f"a pattern is text, not {pattern!r:.80}: watch(*patterns, since=revision)"
                 )
-        # A revision that was read from a file may still be text.
+        # Catch a likely mistake: a revision that was read from a file, but not converted to int.
         if not isinstance(since, int | None):
             raise TypeError(f"since is a number, such as changes.revision, not {since!r}")
         self.ping()  # finds out which node is the primary
@@ -611,10 +612,10 @@ class KVStoreClient:
         return reply
 
     def _run_with_caller_cleanup(self, work: Callable[[object], None]) -> None:
-        """Run ``work(caller)``, and afterwards release its resources in the connection pool.
+        """Run ``work(caller)``, and afterwards free whatever that work still holds in the pool.
 
-        ``caller`` is a new object that identifies this call. The pool uses it as the key for the
-        call's connection and for its unanswered writes.
+        ``caller`` is a new object that serves as the id of this call. The connection pool tracks
+        the call's connection and its unanswered writes under that id.
         """
         caller = object()
         try:
@@ -655,7 +656,9 @@ class KVStoreClient:
         # The nodes that have failed, each with the reason. Before such a node is tried again, the
         # loop sleeps. Otherwise it would spin while nodes redirect to each other or to a dead node.
         failures: dict[Address, str] = {}
-        wait_s_min: dict[Address, float] = {}  # longer timeouts for nodes that did not answer
+        # The minimum timeout for the next attempt at each node. It doubles each time that the node
+        # does not answer.
+        wait_s_min: dict[Address, float] = {}
         waiting = deque(calls)
         while waiting:
             pool = self._pool_for_this_process()
@@ -671,8 +674,9 @@ class KVStoreClient:
             address = pool.directory.pick_node(failures)
             if address in failures:
                 time.sleep(min(next(backoff), max(0.0, deadline - time.monotonic())))
-            # Do not send anything after the deadline. There would be no time to wait for the reply,
-            # so a write that has certainly failed so far would get an unknown outcome.
+            # Do not send anything after the deadline, because there is no time to wait for the
+            # reply. Right now we may know that a write was not applied. Sending it again would make
+            # its outcome unknown.
             if time.monotonic() >= deadline:
                 why = _timeout_message(
                     len(calls) - len(waiting), len(calls), self._timeout_s, failures
@@ -786,13 +790,14 @@ class KVStoreClient:
         call = Call(OPEN_SESSION)
         self._run_with_retries(caller, [call], deadline)
         if isinstance(call.reply, KVError):
-            # Even if SESSION OPEN has an unknown outcome, the write that needs the session was
-            # never sent. So raise an error which says that nothing was done.
+            # The caller's write was never sent, so the error must say that nothing was done. If
+            # SESSION OPEN failed with "outcome unknown", raise NoPrimaryError instead.
             raise call.reply if call.reply.definite else NoPrimaryError(str(call.reply))
         session = SessionHandle(expect_type(int, call.reply))
         if self._pool is not pool:
-            # The client has switched to a new cluster meanwhile, and it is unknown which of the two
-            # clusters opened this session. Leave the session unused, and it will expire.
+            # While we waited for the reply, another thread found that the cluster was replaced, as
+            # by a restore. We can't tell whether the old or the new cluster opened this session.
+            # Leave the session unused, and it will expire.
             return
         if pool.session is None:
             pool.session = session
@@ -804,9 +809,10 @@ class KVStoreClient:
             self._run_with_retries(caller, [close], time.monotonic() + CLOSE_S_MAX)
 
     def _close_session(self, caller: object, pool: ConnectionPool, session: SessionHandle) -> None:
-        """Close the session to free its memory in the cluster, if a connection is idle.
+        """Try to close the session, to free its memory in the cluster.
 
-        This is best effort: a session that is not closed expires by itself.
+        This is best effort, because a session also expires by itself. So it does nothing if the
+        pool has no idle connection to use.
         """
         connection = pool.take_idle(caller, pool.directory.pick_node(()))
         if connection is None:
@@ -862,7 +868,7 @@ class KVStoreClient:
         return connection, view.primary if view.primary != address else None
 
     def _change_cluster(self, pool: ConnectionPool, view: ClusterView) -> None:
-        """Switch to a new cluster at our old cluster's addresses, for example after a restore."""
+        """Switch to a new cluster that has replaced the old one, for example after a restore."""
         directory = NodeDirectory(pool.directory.seeds)
         directory.update_view(view)
         self._replace_pool(pool, ConnectionPool(directory, pool.login))
@@ -871,8 +877,9 @@ class KVStoreClient:
     def _release_connection(self, caller: object, pool: ConnectionPool) -> None:
         """Return the caller's connection to the pool."""
         pool.release(caller)
-        # Another thread may have closed the client or replaced the pool, and then nobody else would
-        # close this connection. Checking before the release would leave a window for that race.
+        # Another thread may have closed the client or replaced the pool. Nobody else would then
+        # close the connection that we have just returned. This check must come after
+        # ``pool.release``, or that thread could act between the two.
         if self._closed or self._pool is not pool:
             pool.close_idle()
 
@@ -881,7 +888,7 @@ class KVStoreClient:
 
 
 def _needs_session(waiting: Iterable[Call]) -> bool:
-    """Whether the next chunk of the pipeline may include a write, which needs a client session."""
+    """Whether the next CHUNK_REQUESTS_MAX calls include a write, which needs a session."""
     return any(call.in_session for call in itertools.islice(waiting, CHUNK_REQUESTS_MAX))
 
 
@@ -909,10 +916,10 @@ def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[
 def _next_pipeline_batch(
     waiting: deque[Call], session: SessionHandle | None, caller: object
 ) -> list[Call]:
-    """Remove the next chunk of calls from ``waiting``, and encode them for one pipelined send.
+    """Take as many calls from ``waiting`` as fit into one pipelined send, and encode them.
 
-    A write that can't be retried because its session has ended is failed and dropped. So the result
-    may be empty.
+    A write can't be retried safely if its session has ended. Such a write gets an error, and is not
+    in the result, so the result may be empty.
     """
     chunk: list[Call] = []
     size = 0
@@ -925,8 +932,9 @@ def _next_pipeline_batch(
             if not call.open:
                 waiting.popleft()
                 continue
-            # Tell the session the lowest serial number that this pipeline may still send. That is
-            # the number of its first write, because ``waiting`` is in sending order.
+            # Tell the session the number of our oldest unanswered write, so that the cluster keeps
+            # the replies from there on. The calls are in sending order, so the first write in this
+            # loop is the oldest.
             first_unanswered = first_unanswered or session.begin(caller, call.serial)
             call.prepare(first_unanswered)
         size += len(call.data)

@@ -320,7 +320,8 @@ def _checked_command(command: list[str]) -> list[str]:
     if command and command[0] == "--":
         command = command[1:]
     elif late := [arg for arg in command if arg.partition("=")[0] in _MISPLACED_FLAGS]:
-        # `DEL a --nodes other:6379` would delete three keys in the default cluster.
+        # Refuse a flag that comes after the command. Otherwise `DEL a --nodes other:6379` would go
+        # to the default cluster, and delete the keys "a", "--nodes" and "other:6379".
         flag = late[0].partition("=")[0]
         raise ValueError(
             f"flags stand before the command. If {flag} is data, put -- before the command"

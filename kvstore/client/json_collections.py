@@ -66,8 +66,8 @@ def to_json(content: RdbValue) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value, _ in content),
-                # Export no expiry earlier than UNIX_MS_MIN (1973), because the import would reject
-                # it as a mistake. Such a field has expired either way.
+                # The import rejects an expiry before UNIX_MS_MIN (1973) as a likely mistake. So
+                # raise earlier expiries to that time, which is in the past too.
                 FIELD_EXPIRIES_FIELD: _pairs_to_json(
                     (name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms
                 ),

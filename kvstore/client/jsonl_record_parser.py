@@ -114,8 +114,8 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         raise BadRequestError(
             f"value is {preview(fields[kind])}, but {filled[0]} is filled: remove one"
         )
-    # If the line has "value", that is what is stored. Warn that fields such as "text" or "list" are
-    # ignored.
+    # The field "value" takes precedence over fields such as "text" or "list". Warn that those other
+    # fields are ignored.
     notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
     _check_type(fields, kind, notes)
     if kind == "value":
@@ -142,9 +142,9 @@ def _extract_known_fields(
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
         field, resembles = _resolve_field_name(name)
-        # Ignore an unknown field. Also ignore a variant spelling such as "Value" if the line has
-        # the exact name "value" too. For options such as expires_ms, both spellings must agree
-        # instead.
+        # Ignore an unknown field. If the line has both "value" and a variant spelling such as
+        # "Value", ignore the variant. Variants of an option such as expires_ms are not ignored: the
+        # next branch checks that they have the same value.
         if field is None or (field != name and field in found and field not in _OPTIONS):
             hint = f" If it is meant as {resembles}, rename it." if resembles else ""
             notes.add(_ignored_field_note(name) + hint)
@@ -224,7 +224,8 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
     if isinstance(key, float):
-        # ``parse_number`` raises for NaN and Infinity. They remain floats, and are refused below.
+        # For NaN and Infinity, ``parse_number`` raises ValueError. The key then stays a float, and
+        # the type check below refuses it.
         with suppress(ValueError):
             number = lenient_json_parsers.parse_number(key)
             if abs(number) >= _EXACT_FLOAT_LIMIT:

@@ -22,7 +22,7 @@ _URL_SAFE: Final = str.maketrans("-_", "+/")
 # The earliest accepted Unix time in milliseconds, which is in 1973. A smaller number is probably a
 # duration, or a Unix time in seconds.
 UNIX_MS_MIN: Final = 10**11
-# A number from here (the year 2001) up to UNIX_MS_MIN is probably a Unix time in seconds.
+# A number between this (the year 2001) and UNIX_MS_MIN is probably a Unix time in seconds.
 _UNIX_S_MIN: Final = 10**9
 
 
@@ -55,7 +55,10 @@ _DECODER: Final = json.JSONDecoder(parse_float=FloatLiteral, object_pairs_hook=_
 
 
 def parse_line(text: str) -> object:
-    """Parse a line of JSON, keeping repeated names and float spellings. Raises ValueError."""
+    """Parse a line of JSON without losing details. Raises ValueError.
+
+    If an object has a name twice, both values are kept. A float such as 1.10 keeps its spelling.
+    """
     # The stored value may be nested DEPTH_MAX deep, and the line's ``{"key": ..., "value": ...}``
     # adds one level.
     return parse_json(text, _DECODER, depth_max=DEPTH_MAX + 1)

@@ -142,9 +142,10 @@ def _convert_to_jsonl(file: BinaryIO, path: Path) -> BinaryIO | None:
                 for start, end in _object_spans(data):
                     target.write(_LINE_BREAK.sub(b" ", data[start:end]) + b"\n")
         except _StructureError as error:
-            # The file may be JSONL with one damaged line, so leave it to the loader, which skips
-            # bad lines. But if the damage is inside an array whose "[" ends a line, the file is a
-            # multi-line JSON array. That can't be read line by line, so raise an error.
+            # The file is malformed. If it is JSONL, the loader can just skip the bad line, so
+            # return None. But if the error is in an array that has a line break right after its
+            # "[", the file is a multi-line JSON array. That can't be read line by line, so raise an
+            # error.
             if error.array_start is None or _END_OF_LINE.match(data, error.array_start + 1) is None:
                 return None
             line = data[: error.at].count(b"\n") + 1
@@ -166,7 +167,8 @@ class _StructureError(Exception):
 
     def __init__(self, at: int, array_start: int | None) -> None:
         self.at = at
-        self.array_start = array_start  # offset of the enclosing array, if any
+        # The offset of the "[" of the JSON array that contains the error; None if there is none.
+        self.array_start = array_start
 
 
 def _object_spans(data: mmap) -> Iterator[tuple[int, int]]:

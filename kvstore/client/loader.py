@@ -49,7 +49,7 @@ class LoadPosition:
     """A load's checkpoint. All lines before ``offset`` are stored, or counted as bad."""
 
     cluster_id: str
-    offset: int = 0  # bytes of the file
+    offset: int = 0  # how many bytes of the input file have been processed
     lines: int = 0
     stored: int = 0
     bad: int = 0
@@ -131,8 +131,9 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         lines = _rdb_items(file, position) if is_dump else parsed
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
-            # If the cluster lacks this database, the batch's items are already marked as rejected
-            # and nothing is sent. Database 0 serves as a placeholder then.
+            # If the cluster has no database of this number, the batch's items are already marked as
+            # rejected. Nothing will be sent, but the code below needs some client, so use database
+            # 0.
             number = there if there < databases else 0
             is_long = len(batch[0].raw) > LOAD_BATCH_BYTES_MAX
             which = number, is_long
@@ -208,7 +209,8 @@ class _LoadItem(NamedTuple):
     key: bytes = b""
     requests: Sequence[Request] = ()  # the requests that store the item, to be sent in order
     error_text: str = ""
-    # The target database. The keys of a dump's database 0 go into the client's selected database.
+    # The database to store the item in. When loading an RDB dump, 0 stands for the database that
+    # the client has selected.
     database: int = 0
     notes: frozenset[str] = frozenset()  # warnings for the user, each shown once
     name: str = ""  # names the item in errors; if empty, the line number is used

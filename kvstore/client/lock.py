@@ -80,8 +80,8 @@ class Lock:
         if not self._set_key("NX"):
             return False
         reply = self._execute("GETS", self.name)
-        # The lock may already be lost since the SET: somebody deleted the key, or it expired during
-        # a failover.
+        # We may have lost the lock between the SET and the GETS: somebody deleted the key, or it
+        # expired during a failover.
         if not isinstance(reply, list) or reply[0] != self._token.encode():
             return False
         self.fence = reply[1]

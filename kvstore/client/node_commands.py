@@ -62,8 +62,8 @@ def monitor(client: KVStoreClient, node: Address | None, argv: Argv) -> Iterator
             connection.send(encode_request(argv), time.monotonic() + REPLY_TIMEOUT_S)
             while True:
                 lines: list[Reply] = []
-                # Just keep waiting if the node is silent. Checking it with PING would add a line to
-                # the output of every monitor.
+                # Just keep waiting if the node is silent. Don't check it with PING, because every
+                # client that runs MONITOR would see that PING.
                 with suppress(TimeoutError):
                     lines = connection.pushes(REPLY_TIMEOUT_S)
                 for line in lines:

@@ -263,8 +263,9 @@ class NodeDirectory:
         primary, nodes = self._primary, self.nodes()
         if primary is not None and primary not in self._unreachable:
             return primary
-        # The primary is unknown or did not answer, so try the other nodes first. One of them may be
-        # the new primary, or the same primary under an address that works.
+        # The primary is unknown or did not answer. Before retrying its address, try the nodes that
+        # have not failed yet. One of them may be the new primary, or the same primary under an
+        # address that works.
         for node in nodes:
             if node not in self._unreachable and node not in asked:
                 return node
@@ -304,8 +305,8 @@ class NodeDirectory:
         That happens after a restore, for example. The new cluster must have a primary, and members
         at more than half of our voters' addresses.
         """
-        # A single leftover node of an old cluster may list the same addresses too. But it has no
-        # primary, so it is not mistaken for a new cluster.
+        # Requiring a primary protects against a single forgotten node of some old cluster. That
+        # node may list the same addresses as our cluster, but can't elect a primary alone.
         ours = self._view
         if ours is None or ours.cluster_id == view.cluster_id or view.primary is None:
             return False
@@ -406,7 +407,7 @@ class ConnectionPool:
         return self._in_use.pop(caller)
 
     def release_caller_resources(self, caller: object) -> None:
-        """Clean up after a call: close any connection it still holds, and tell the session."""
+        """Clean up after a call: close any connection it holds, and unregister its writes."""
         self.discard(caller)
         session = self.session  # read once, because another thread may set it to None
         if session is not None:

@@ -1,8 +1,9 @@
 """The interactive prompt: parses lines as a node would, and formats the replies for people.
 
-Unlike in the plain-text protocol, ``SET`` takes options here (``SET lock me NX EX 30``). A value in
-double quotes is text, and one in single quotes is stored verbatim: ``'{"a": 1}'`` is a document.
-``AUTH`` and ``SELECT`` apply to all later commands, whichever node answers them.
+``SET`` takes options here, as in ``SET lock me NX EX 30``, although the server's plain-text
+protocol has none. A value in double quotes is stored as a string. A value in single quotes is
+stored verbatim, so ``'{"a": 1}'`` stores a JSON object. ``AUTH`` and ``SELECT`` apply to all later
+commands, whichever node answers them.
 """
 
 from __future__ import annotations
@@ -86,11 +87,13 @@ def interact(
     If ``lines`` is None, they are read from the terminal. Commands about one node, such as INFO, go
     to ``node``, or to the primary if it is None.
 
-    ``is_legacy_script`` means that the lines are piped into ``kv-client --demo interactive``. A
-    hash is then shown as a flat list, and SUBSCRIBE is refused because it would never end.
+    ``is_legacy_script`` means that a script pipes the lines into ``kv-client --demo interactive``.
+    Such scripts expect a hash to be printed as a flat list. SUBSCRIBE is refused for them, because
+    it would never end.
     """
-    # Choose the commands whose replies are shown as "name: value" lines. With piped input that is
-    # at most HGETALL, because existing scripts parse the other replies as flat lists.
+    # Choose the commands whose replies are shown as "name: value" lines. If the input is piped,
+    # only HGETALL is shown that way, and for a legacy script no command is. Existing scripts parse
+    # the other replies as flat lists.
     paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
     on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
@@ -129,7 +132,8 @@ class _PromptState:
     ) -> None:
         self.client = client
         self.node = node
-        self._node_was_asked = False  # whether the last command bypassed ``client`` for ``node``
+        # Whether the last command was sent directly to ``node``, and not through ``client``.
+        self._node_was_asked = False
         self.transaction = PromptTransaction()
         self._clients_to_close = clients_to_close
 
@@ -143,7 +147,10 @@ class _PromptState:
         return str(self.node) if self._node_was_asked else self.client.last_node
 
     def execute(self, argv: Argv) -> Reply:
-        """Like ``KVStoreClient.execute``; AUTH and SELECT switch to another client."""
+        """Execute a command that was typed at the prompt, and return its reply.
+
+        AUTH and SELECT replace ``self.client`` with a client for the new user or database.
+        """
         self._node_was_asked = False
         if self.transaction.handles(argv):
             return self.transaction.execute(self.client, argv)
@@ -359,11 +366,11 @@ def parse_line(line: str) -> list[bytes]:
 
 
 def _split_set_value_and_options(rest: str) -> list[str]:
-    """Split the rest of a SET line into the value and its options.
+    """Split the text after ``SET key`` into the value and the options.
 
-    Options are recognized only if the value is one word, one quoted string or one JSON value, and
-    only options follow it. Otherwise the whole text is the value. Raises BadRequestError if that is
-    ambiguous, because the text has several words and ends like an option.
+    Options are recognized only after a single word, quoted string or JSON value, as in ``hello EX
+    30``. Any other text, such as ``hello world``, is the value as a whole. Raises BadRequestError
+    for ambiguous text such as ``hello world EX 30``.
     """
     text = rest.strip()
     at = _token_end(text, 0)
@@ -392,7 +399,7 @@ def _refuse_open_quote(text: str) -> None:
 
 
 def _refuse_mistyped_option(text: str) -> None:
-    """Raises BadRequestError if the text ends with a likely typo of an option, and a number."""
+    """Raise BadRequestError if ``text`` ends with a misspelled SET option, as in ``EXX 30``."""
     *_, before, last = text.rsplit(maxsplit=2)
     if last.isdigit() and before.isupper():
         options = [name for name, has_argument in _SET_OPTIONS.items() if has_argument]
@@ -427,8 +434,9 @@ def _ambiguous_option_error(text: str, tail: str) -> BadRequestError:
 def _value_to_store(value: str) -> bytes:
     """Return the bytes to store for a value that was typed at the prompt.
 
-    Text in double quotes is encoded as ``KVStoreClient.set`` encodes a string. Anything else is
-    stored verbatim, without its single quotes.
+    A value in double quotes is a string, and is stored as ``KVStoreClient.set`` would store it. For
+    a value in single quotes, the bytes between the quotes are stored. Any other value is stored as
+    typed.
     """
     token = value.strip()
     data = token.encode("utf-8", "surrogateescape")

@@ -26,7 +26,8 @@ EXIT_NIL: Final = 3
 EXIT_OUTCOME_UNKNOWN: Final = 4
 # The COUNT for --scan. With redis-cli's default of 10, round trips would take nearly all the time.
 SCAN_COUNT_DEFAULT: Final = 1000
-# Commands that would have no effect as the only command of a run, each with advice for the user.
+# ``kv-client COMMAND`` runs one command and exits, so these commands would have no effect there.
+# Each maps to advice for the user.
 NEED_PROMPT: Final = {
     **dict.fromkeys(TRANSACTION_COMMANDS, "type a transaction at the prompt, or pipe its lines in"),
     "AUTH": "set KV_PASSWORD_FILE, and KV_USER if needed",

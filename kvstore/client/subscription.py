@@ -1,4 +1,4 @@
-"""SUBSCRIBE for the prompt and for ``kv-client``: it follows the primary through failovers."""
+"""SUBSCRIBE for ``kv-client``. After a failover, it subscribes again at the new primary."""
 
 from __future__ import annotations
 

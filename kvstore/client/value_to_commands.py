@@ -50,8 +50,9 @@ def split_restore_payload(
         first, requests = _stream_in_chunks(key, content)
     else:
         first, *others = [*_split_into_chunks(content)] or [content]
-        # If several chunks are needed, sort the elements and split them again. The server can then
-        # append each chunk to the collection, which is faster than inserting all over it.
+        # The value needs several requests, so split it again in sorted order. The server can then
+        # append each chunk at the end of the collection, which is faster than inserting at
+        # scattered positions.
         if others:
             first, *others = _split_into_chunks(canonical_form(content))
         requests = [_request_to_add(key, chunk) for chunk in others]

@@ -81,8 +81,8 @@ class Changes(Iterator[Change]):
         # change several keys, and a watch can resume only between writes. So the revision is None
         # except on a write's last change.
         self._arrived: deque[tuple[Change, int | None]] = deque()
-        # Changes that are held back until a message with a revision confirms that they are
-        # complete.
+        # With ``since=0``, the node first sends all existing keys, in messages with the revision 0.
+        # Those keys are held back here until a message with a real revision marks their end.
         self._incomplete: list[Change] = []
         self._connection: NodeConnection | None = None
         self._close_connection: Callable[[], object] = lambda: None
@@ -159,7 +159,10 @@ class Changes(Iterator[Change]):
         self._connection = None
 
     def _reconnect(self) -> None:
-        """Resume on any node that has all missing changes. Raises KVError if none does in time."""
+        """Resume the watch at any node that can still send all the changes that we have missed.
+
+        Raises KVError if no such node is found in time.
+        """
         deadline = time.monotonic() + self._timeout_s
         # The nodes that have refused with a permanent error. They are not asked again.
         refusals: dict[Address, KVError] = {}

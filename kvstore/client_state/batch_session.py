@@ -24,9 +24,9 @@ The client groups its requests into numbered batches. This module gives each com
         case the client must pop again.
     ONCE NACK session batch
         Requeues the popped element if the application did not get it. Returns 1, or 0 if nothing
-        was requeued. It is sent in another session. It works after the ACK too, until the pop's
-        session begins its next batch, but only for the newest 64 MiB of pops (or 3 % of
-        ``--max-memory``, if that is less).
+        was requeued. The arguments name the pop, and the client sends the NACK in a different
+        session. A NACK works even after the ACK, until the pop's session begins its next batch.
+        That is limited to the newest 64 MiB of pops, or 3 % of ``--max-memory`` if that is less.
 
 Every logged-in user may send these commands, even during CLIENT PAUSE. A request in a batch can get
 three additional errors:
@@ -38,12 +38,13 @@ three additional errors:
                 SCAN or a long SORT. Unless the text says "was executed once", the request took
                 effect once or not at all.
 
-``kvstore/server_commands/once_commands.py`` has the other subcommands, for probes, fences, scripts
-and discovery.
+``kvstore/server_commands/once_commands.py`` has the other subcommands. They check connections,
+cancel the batches of disconnected clients, cache scripts and list the nodes.
 
-Rule 1: only one batch is in flight at a time, and it is held until all of it has arrived. Only then
-is it known which reads precede a write. Such reads go through the log, and their replies are kept.
-If they ran again after a failover, they would see the later write.
+Rule 1: a retry must not execute a read again if a write follows it in the batch, because the read
+would then see that write. So those reads go through the log, and their replies are kept. To know
+which reads they are, the node waits for the whole batch before it executes any of it. Only one
+batch is in flight at a time.
 
 Rule 2: in session mode, no write executes without a tag. A write outside a batch is refused. If a
 write somehow loses its tag inside the server, the connection is closed.
@@ -83,7 +84,7 @@ _ACKS: Final = ([b"ONCE", b"ACK"], [b"ONCE", b"NACK"])
 
 
 class _Role(Enum):
-    """The kind of a command, as far as tagging a batch is concerned."""
+    """The kind of a command, which decides whether it needs an id (*tag*) to be retried safely."""
 
     WRITE = auto()  # includes scripts that may write
     READ = auto()
@@ -120,12 +121,16 @@ def _role_of(item: ParsedRequest | Argv) -> _Role:
 
 
 class BatchHeader(NamedTuple):
-    """The arguments of ONCE BATCH or ONCE RESUME."""
+    """The announcement that a batch of requests follows, in a session with safe retries.
+
+    A client sends it as ONCE BATCH for the first attempt, and as ONCE RESUME for a retry.
+    """
 
     session: int
     batch: int
-    attempt: int  # 0 for ONCE BATCH
-    position: int  # the position in the batch of the first request that follows
+    attempt: int  # 0 for the first attempt, and from 1 for retries
+    # A retry skips the requests that were answered. This is how many of them it skips.
+    position: int
     requests_count: int
 
     @property
@@ -154,9 +159,10 @@ def _parse_header(argv: Argv) -> BatchHeader | None:
 
 
 class ResumeRequest(list[bytes]):
-    """A valid ONCE RESUME, with which a reconnected client retries its unanswered commands.
+    """The command ONCE RESUME, with which a reconnected client announces a retry.
 
-    It needs a reply of its own, so it is executed like a command, ahead of the retried ones.
+    The unanswered commands of its interrupted batch follow. ONCE RESUME has a reply of its own, so
+    it is executed like a command, just before those commands.
     """
 
     def __init__(self, header: BatchHeader, *, has_writes: bool) -> None:
@@ -173,17 +179,20 @@ class ConnectionState(Protocol):
 
 
 class BatchSessionMode:
-    """Collects and tags the batches of a connection that has sent ONCE HELLO."""
+    """A connection's state once its client has asked for safe retries, with ONCE HELLO.
+
+    Such a client sends its requests in batches. This class waits for each whole batch, and gives
+    the commands ids (*tags*) by which the store recognizes a retry.
+    """
 
     def __init__(self, scripts_added_count: int = 0) -> None:
-        # How many scripts had been added to the script cache when this connection sent ONCE HELLO.
-        # The count serves as a clock: a script that was last used before then is not this
-        # connection's.
+        # The script cache measures time by counting the scripts added to it. This is that count at
+        # the start of the session. If a script was last used at a lower count, this connection
+        # can't have sent it.
         self.scripts_added_count = scripts_added_count
         # True once the client has sent an invalid batch. The connection is then closed.
         self.is_broken = False
-        # The ONCE BATCH or ONCE RESUME whose commands are still arriving, and those that have
-        # arrived.
+        # While a batch of requests is still arriving: its header, and the requests received so far.
         self._next_header: BatchHeader | None = None
         self._held: list[ParsedRequest] = []
         self._held_bytes = 0
@@ -191,10 +200,10 @@ class BatchSessionMode:
     def parse_fast_path(
         self, client: ConnectionState, data: bytes, parse: Callable[[bytes], Sequence[list[bytes]]]
     ) -> Sequence[list[bytes]]:
-        """Parse the common kinds of input in one step. For any other input, return no requests.
+        """Parse ``data`` in one step if it has one of two common forms. Otherwise return [].
 
-        ``data`` must be either one ONCE BATCH followed by exactly the commands that it announces,
-        or nothing but GETs. ``parse`` is ``RequestParser.parse_resp_fast_path``.
+        One form is a single complete batch: the header ONCE BATCH, and all its commands. The other
+        is a series of GETs. The caller passes ``RequestParser.parse_resp_fast_path`` as ``parse``.
         """
         if self._next_header is not None or self.is_broken:
             return []
@@ -219,7 +228,8 @@ class BatchSessionMode:
     def take(self, client: ConnectionState, items: Sequence[ParsedRequest]) -> list[ParsedRequest]:
         """Accept parsed requests, and return those that can execute now.
 
-        The requests of a batch are held back until the whole batch has arrived.
+        With ONCE BATCH, the client announces a number of requests. Those requests are held back
+        until all of them have arrived.
         """
         ready: list[ParsedRequest] = []
         for item in items:
@@ -240,9 +250,10 @@ class BatchSessionMode:
         return ready
 
     def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
-        """Stop waiting for more commands of the client's batch, and return those that have arrived.
+        """Return the requests held back so far, without waiting for the rest of their batch.
 
-        The commands get their tags, the ids by which the store recognizes a retry.
+        The batch is the group of requests that the client announced with ONCE BATCH. Each request
+        that needs one gets an id (*tag*), by which the store recognizes a retry.
         """
         header, items = self._next_header, self._held
         self._next_header, self._held, self._held_bytes = None, [], 0
@@ -273,10 +284,10 @@ class BatchSessionMode:
 def _tag_commands(
     client: ConnectionState, header: BatchHeader, items: list[ParsedRequest] | list[list[bytes]]
 ) -> bool:
-    """Tag the commands of a client's batch in place, and return whether the batch has a write.
+    """Attach an id (*tag*) to the commands in ``items``, so that the store can recognize a retry.
 
-    A tag is the id by which the store recognizes a retried command. Commands after the last write
-    need none, because it is safe to execute them again.
+    ``items`` are the requests that the client sent as one batch. Commands after the last write get
+    no tag, because it is safe to execute them again. Returns whether there is a write.
     """
     found: list[tuple[int, _Role]] = []
     last_write = -1
@@ -287,8 +298,8 @@ def _tag_commands(
             found.append((at, role))
             last_write, exec_writes = at, True
         elif role is _READ:
-            # A read inside MULTI needs no tag, because the EXEC's tag identifies the whole
-            # transaction.
+            # A read inside MULTI needs no id of its own for retries, because the id of the EXEC
+            # covers the whole transaction.
             if not is_queued:
                 found.append((at, role))
         elif role is _Role.MULTI and not is_queued:
@@ -314,9 +325,10 @@ def _tag_commands(
 
 
 def precedes_write(argv: Argv) -> bool:
-    """Return whether the client has sent a write after this command, in the same batch.
+    """Return whether a write follows this command among those that the client sent together.
 
-    If so, the command's reply must be stored for a retry. Executed again, it would see that write.
+    If so, a retry must not execute this command again, because the command would see the effect of
+    that later write. Its reply has to be stored for the retry instead.
     """
     tag: BatchTag | None = getattr(argv, "tag", None)
     return tag is not None and bool(tag.flags & PRECEDES_WRITE)
@@ -338,7 +350,8 @@ def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
         elif _role_of(argv) in (_WRITE, _Role.EXEC):
             raise ProtocolError("a write is not part of a batch")
         if tag is not None and bool(tag.flags & IS_RESP3) != (protocol == 3):
-            # A HELLO within the batch has changed the RESP version since the command was tagged.
+            # The tag records the RESP version in which to reply. An earlier HELLO in the same
+            # pipeline has switched that version, so correct the tag.
             tag = tag._replace(flags=tag.flags ^ IS_RESP3)
         tags.append(tag)
     return tags

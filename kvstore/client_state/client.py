@@ -48,21 +48,30 @@ from raft.requests.pending import PendingRequest
 
 
 class LastRequest:
-    """A client's most recent command, for CLIENT LIST and for detecting failovers."""
+    """A client's most recent command, and when it arrived.
+
+    CLIENT LIST shows both. ``leader_changes`` reveals whether there has been a failover since.
+    """
 
     def __init__(self, at_s: float) -> None:
         self.command = ""  # for example CONFIG|GET
-        self.at_s = at_s  # when the command, or a part of the next one, arrived
-        self.leader_changes = 0  # the node's count of leader changes at that time
+        self.at_s = at_s  # when the client last sent input, even an incomplete command
+        # How many leader changes the node had seen when the command arrived.
+        self.leader_changes = 0
 
 
 class Activity:
-    """What ONCE PROBE reports about a connection. Any thread may read it."""
+    """A connection's signs of life. Any thread may read them.
+
+    A client that is waiting for a reply can query them over a second connection, with ONCE PROBE.
+    """
 
     __slots__ = ("is_executing", "pushed_s", "received_bytes", "sent_bytes", "token")
 
     def __init__(self) -> None:
-        self.token = b""  # set by ONCE ID
+        # The id by which a probe names this connection. It is empty until the client asks for it
+        # with ONCE ID.
+        self.token = b""
         # Whether the node owes a reply that it has not produced yet.
         self.is_executing: Callable[[], bool] = lambda: False
         self.pushed_s: float | None = None  # when the client was last sent a push message
@@ -77,12 +86,14 @@ class WriteHistory:
 
     def __init__(self) -> None:
         self.last_index = 0  # the log index of the client's last write
-        # For each term, the index of the client's last write that was acknowledged before it was
-        # committed. With asynchronous replication, such a write can be lost.
+        # With asynchronous replication, a write is acknowledged before it is committed, and can
+        # still be lost. This maps each Raft term to the log index of the client's last such write.
         self.uncommitted: dict[int, int] = {}
-        self.has_lost = False  # WAIT found a lost write, and the client has not written since
-        # True if the client has resumed its commands from an earlier connection. WAIT must cover
-        # the writes that it made there, but their log index is unknown.
+        # Set when WAIT finds that one of the client's acknowledged writes was lost. The client's
+        # next write clears it.
+        self.has_lost = False
+        # True if the client has reconnected, and continues the work of an earlier connection. WAIT
+        # must also wait for the writes of that connection, but their log index is unknown here.
         self.has_inherited = False
 
 
@@ -126,7 +137,8 @@ class Client:
         self.database = 0  # set by SELECT
         self.queue: CommandQueue | None = None  # the commands queued since MULTI
         self.watched = WatchedKeys()  # the keys of WATCH, for the next EXEC
-        self.session_mode: BatchSessionMode | None = None  # set by ONCE HELLO
+        # Set once the client has asked for safe retries, with ONCE HELLO.
+        self.session_mode: BatchSessionMode | None = None
         self.state = OPEN
         self.command_state = ON_THREAD
         self._state_lock = threading.Lock()  # guards changes to state and command_state
@@ -217,8 +229,9 @@ class Client:
     # ---- Users, transactions and subscriptions ----
 
     def refresh_user(self) -> None:
-        """Bring ``user`` and ``acl_revision`` up to date. Call it just before a request's admission."""
-        # Read the revision before the user, because another thread may be applying a change.
+        """Apply recent ACL changes to ``user``. Call this just before checking a request."""
+        # Read the ACL revision before refreshing the user. In the other order, another thread could
+        # apply a change in between, and we would mark an outdated user as current.
         revision = self.service.machine.store.acl_revision
         if self.acl_revision < revision:
             self.service.access.on_users_changed([self])
@@ -232,7 +245,7 @@ class Client:
 
     @property
     def group(self) -> ClientGroup:
-        """The group in which TOP and the health checks count this client."""
+        """The client's host, name and user. TOP and the health checks group clients by these."""
         user = self.user  # another thread may change it meanwhile
         return ClientGroup(
             self.socket.address.rpartition(":")[0],
@@ -248,13 +261,16 @@ class Client:
         return user is not None and user.is_unrestricted
 
     def may_read(self, key: bytes) -> bool:
-        """Return whether FOLLOW may send this key's value to the client, in any database."""
+        """Return whether the client's ACL user may see this key's value in a change feed.
+
+        FOLLOW is the command for such a feed. The answer is the same for all databases.
+        """
         user = self.user  # another thread may change it meanwhile
         return user is not None and (user.is_unrestricted or user.can_follow_key(key))
 
     @property
     def is_served_by_any_node(self) -> bool:
-        """Whether this node serves the client even as a secondary.
+        """Whether this client can be served by a secondary, and not only by the primary.
 
         Clients of the plain-text protocol always need the primary.
         """
@@ -262,10 +278,9 @@ class Client:
 
     @property
     def may_be_served_by_any_node(self) -> bool:
-        """Whether this node may serve the client without being the primary.
+        """Like ``is_served_by_any_node``, but also true while the answer is not known yet.
 
-        This is also true just after the node's start, before it knows whether secondaries serve
-        clients.
+        Just after its start, a node does not know whether secondaries may serve clients.
         """
         return self.is_served_by_any_node or (
             self.wire_protocol != "lines" and self.service.is_starting
@@ -277,10 +292,12 @@ class Client:
         return self.command_state >= PAUSED or self.blocked is not None
 
     def update_blocked_index(self) -> None:
-        """Update ``Service.blocked``, which lets INFO count blocked clients without a scan.
+        """Do the bookkeeping after the client has become blocked or unblocked.
 
-        A blocked client also releases the memory that it has reserved for incoming requests,
-        because other clients may be waiting for that memory.
+        ``Service.blocked`` lists the blocked clients, so that INFO can count them without a scan.
+
+        Under ``--max-memory``, a client reserves memory before it reads a request. A client that
+        blocks gives up that reservation, because other clients may be waiting for the memory.
         """
         if self.is_blocked:
             self.service.request_budget.on_idle(self, keeps=self.command_state is PAUSED)
@@ -338,7 +355,8 @@ class Client:
         tracking = self.service.feeds.tracking
         if self.output_buffer is None and not tracking.is_target(self):
             return
-        # The lock keeps other clients from naming this one in CLIENT TRACKING REDIRECT meanwhile.
+        # Hold the lock, so that no other client can redirect its invalidations to this client
+        # (CLIENT TRACKING REDIRECT) while we drop the buffer.
         with tracking.lock:
             self.receives_pushes = self.is_listening or tracking.is_target(self)
             if self.receives_pushes:
@@ -404,7 +422,11 @@ class Client:
         return self.is_readonly and self.service.settings.replica_reads == "stale"
 
     def record_proposal(self, pending: PendingRequest) -> None:
-        """Record a proposed write for WAIT. It may have been acknowledged before its commit."""
+        """Remember a proposed write, so that a later WAIT by this client can wait for it.
+
+        If the write is acknowledged before its commit, also remember its term. WAIT needs the term
+        to find out whether a failover has lost the write.
+        """
         self.record_write(pending.last_index)
         if pending.ack_before_apply and pending.error is None:
             self.writes.uncommitted[pending.term] = pending.last_index
@@ -469,7 +491,10 @@ class Client:
 
 
 def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
-    """Return a function that gives the pub/sub buffer limit while the client is subscribed."""
+    """Return a function that looks up the client's current output buffer limit for pub/sub.
+
+    That function returns None while the client has no subscriptions.
+    """
     # Use a weak reference. Otherwise the client and its output buffer would keep each other alive
     # after the connection has ended.
     reference = weakref.ref(client)

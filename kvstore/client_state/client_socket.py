@@ -113,8 +113,10 @@ class ClientSocket:
     def record_close(self, reason: str, *, on_purpose: bool = True) -> None:
         """Log why this node closes the connection. Only the first reason is logged.
 
-        ``reason`` must be a fixed text, because the log's rate limit is per text. If ``on_purpose``
-        is False, a proxy may continue the connection at another node.
+        ``reason`` must be a fixed text, because the log's rate limit is per text.
+
+        ``on_purpose`` matters if the client is behind kv-proxy. If True, the proxy disconnects the
+        client too. If False, the proxy may move the client to another node.
         """
         self.is_closed_on_purpose |= on_purpose
         if not self._has_logged_close:

@@ -1,8 +1,10 @@
-"""The states of a ``Client``, and all their transitions.
+"""Two state machines of a ``Client``, with all their transitions.
 
-A client has two states. ``ClientState`` says how close its connection is to closing, and
-``CommandState`` says where its current command runs. A third state, which says which thread handles
-its requests, belongs to the connection (``kvstore/connections/connection_states.py``).
+``ClientState`` says how close the client's connection is to closing. ``CommandState`` says where
+its current command runs.
+
+To see which thread handles the client's requests, read
+``kvstore/connections/connection_states.py``.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ class CommandState(IntEnum):
     """Where the client's current command runs, or what it waits for."""
 
     ON_THREAD = auto()  # on the client's thread, where it may block; also between commands
-    ON_LOOP = auto()  # on the event loop, where it raises WouldBlockError rather than block
+    ON_LOOP = auto()  # on the event loop; a command that would block raises WouldBlockError
     IN_EXEC = auto()  # inside EXEC, where it neither blocks nor is paused
     # In the remaining states, the client counts as blocked.
     PAUSED = auto()  # held by CLIENT PAUSE

@@ -27,8 +27,8 @@ from kvstore.protocol.timeouts import POP_TIMEOUT_S
 from kvstore.state.unacked_pops import batch_of_delivery
 from kvstore.system.keepalive import HOST_GONE, TransitWatch
 
-# A popped element that is held here counts toward --max-memory only if it is at least this large. A
-# smaller element takes less memory than the connection itself.
+# A popped element stays in memory until its client confirms it. It counts toward --max-memory only
+# if it is at least this large. A smaller element takes less memory than the connection itself.
 COUNTED_BYTES_MIN: Final = 16 * 1024
 
 
@@ -48,9 +48,9 @@ class UnackedPops:
     ) -> None:
         """Start with no pops.
 
-        ``sent_bytes`` returns the total size of the client's output so far. In ``held_bytes``, this
-        object enters the size of the element that it holds on to, which counts toward
-        ``--max-memory``.
+        ``sent_bytes`` returns the total size of the client's output so far. ``held_bytes`` is
+        shared by all clients, and its values count toward ``--max-memory``. While this object keeps
+        a popped element, it stores the element's size in ``held_bytes[self]``.
         """
         self._sent_bytes = sent_bytes
         self._held_bytes = held_bytes
@@ -59,21 +59,25 @@ class UnackedPops:
         # The unconfirmed pops of an ordinary Redis client. Each is paired with the offset in the
         # client's output at which its reply ends.
         self._unacked: list[tuple[Delivery, int]] = []
-        # The latest pop of a client that confirms its pops explicitly, while its ONCE ACK may still
-        # come.
+        # Some clients confirm each popped element with the command ONCE ACK. This is the pop for
+        # which that confirmation is still expected, if any.
         self._awaiting_ack: Delivery | None = None
-        # For such a client: its latest pop, the offset in its output at which the reply ends, and
-        # the timer for its ONCE ACK. The thread server-cron reads this field.
+        # For a client that confirms its pops with a command (ONCE ACK): its latest pop, the output
+        # offset at which that pop's reply ends, and the timer for the confirmation. The thread
+        # server-cron reads this field.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
         self._transit_watch = TransitWatch()  # owned by thread server-cron
-        self._was_in_transit = False  # whether a pop was in transit at server-cron's last check
+        # Whether, at the last periodic check, a reply with a popped element had not yet reached the
+        # client's host.
+        self._was_in_transit = False
 
     def __len__(self) -> int:
         return len(self._unacked)
 
     def requeue_if_disconnected(self, delivery: Delivery | None) -> bool:
-        """Put a popped element back if the client has disconnected. Returns whether it was put
-        back.
+        """Return a popped element to its key if the client has disconnected and can't get it.
+
+        Returns whether the element was put back.
         """
         if delivery is None or not self._socket.is_read_closed():
             return False
@@ -81,10 +85,10 @@ class UnackedPops:
         return True
 
     def is_in_doubt(self, delivery: Delivery) -> bool:
-        """Return whether the primary may have put this popped element back in the meantime.
+        """Return whether the primary may have put this popped element back into its key.
 
-        The primary does that if this node stalls for so long that it seems dead. If the result is
-        True, ``confirm`` must be called before the element is sent.
+        If this node stalls for long, the primary takes it for dead, and puts back the elements that
+        it has not delivered. If the result is True, call ``confirm`` before sending the element.
         """
         return not delivery.is_acked_by_client and self._pop_acks.may_be_requeued(
             delivery.checked_s
@@ -93,8 +97,9 @@ class UnackedPops:
     def confirm(self, delivery: Delivery | None) -> None:
         """Check that a popped element may still be sent to the client. This may block.
 
-        Raises ConnectionAbortedError if the primary may have put the element back while this node
-        was stalled, because another client could have popped it since.
+        If this node stalls for long, the primary takes it for dead and puts the element back.
+        Another client could then pop the element too. Raises ConnectionAbortedError if that may
+        have happened.
         """
         if delivery and self.is_in_doubt(delivery) and not self._pop_acks.confirm(delivery):
             raise ConnectionAbortedError("its popped element was requeued while this node hung")
@@ -117,15 +122,19 @@ class UnackedPops:
         """Whether the cron must still call ``requeue_if_overdue`` or ``disconnect_if_gone``."""
         if (latest := self._latest) is not None and self._is_outstanding(latest[0]):
             return True
-        # TCP_USER_TIMEOUT is suspended while a popped element is in transit. So one more check is
-        # needed after the element has arrived, to restore that option.
+        # The socket option TCP_USER_TIMEOUT is turned off while a reply with a popped element is on
+        # its way. ``disconnect_if_gone`` turns it on again, so that method must run once more after
+        # the reply has arrived.
         return self._was_in_transit or any(not each.is_settled for each, _ in self._unacked[-1:])
 
     def _is_outstanding(self, delivery: Delivery) -> bool:
         return not delivery.is_settled and self._pop_acks.is_pending(delivery)
 
     def requeue_if_overdue(self, now_s: float) -> None:
-        """Requeue the element if its ONCE ACK is overdue. Called periodically."""
+        """Put the popped element back if the client has not confirmed it in time.
+
+        The client confirms with the command ONCE ACK. This is called periodically.
+        """
         if (latest := self._latest) is None:
             return
         delivery, end_bytes, timer = latest
@@ -133,24 +142,25 @@ class UnackedPops:
             return
         left_bytes = bytes_in_transit(self._socket.sock, self._sent_bytes() - end_bytes)
         if timer.is_overdue(left_bytes, now_s):
-            # The connection can stay open. If the client's ONCE ACK still comes, it gets the reply
-            # 0, which tells the client not to use the element.
+            # There is no need to disconnect the client. If its confirmation (ONCE ACK) arrives
+            # late, the reply is 0, which tells the client not to use the element.
             self._pop_acks.requeue(delivery)
 
     def disconnect_if_gone(self, unsent: Delivery | None, timeout_s: int) -> None:
-        """Disconnect an ordinary Redis client if its element is in transit and its host is dead.
+        """Disconnect the client if its host has died while a popped element was on its way.
 
-        ``unsent`` is the element in the reply that is being sent, if any. Called periodically.
+        This is for ordinary Redis clients, which don't confirm their pops. ``unsent`` is the popped
+        element in the reply that is being sent, if any. Called periodically.
         """
         is_in_transit = self._was_in_transit = self._is_plain_pop_in_transit(unsent)
         if self._transit_watch.check(self._socket.sock, timeout_s, is_in_transit=is_in_transit):
             self._socket.disconnect(HOST_GONE, on_purpose=False)
 
     def stall_limit_s(self, unsent: Delivery | None, usual_s: float) -> float:
-        """Return how long to wait for a client that does not read the replies being sent to it.
+        """Return how long a send may block because the client does not read its replies.
 
-        ``unsent`` is the popped element in those replies, if any. ``usual_s`` is the limit without
-        a pop.
+        ``usual_s`` is the normal limit. Other limits apply while a blocking command such as BLPOP
+        is delivering an element. ``unsent`` is that element, if it is in the replies being sent.
         """
         if self._is_plain_pop_in_transit(unsent):
             # Wait as long as the client's host is alive. ``disconnect_if_gone`` detects a dead
@@ -168,15 +178,18 @@ class UnackedPops:
 
     @property
     def has_reply_in_transit(self) -> bool:
-        """Whether the latest element is still in transit. If so, ``on_disconnect`` may block."""
+        """Whether the last popped element has yet to reach the client's host.
+
+        If so, ``on_disconnect`` may block.
+        """
         return any(
             not (each.is_settled or self._has_arrived(end)) for each, end in self._unacked[-1:]
         )
 
     def _stop_awaiting_ack(self) -> None:
-        """Stop waiting for the client to confirm its latest pop with ONCE ACK.
+        """Stop waiting for the client to confirm that it has received its last popped element.
 
-        If the client has not confirmed the pop, a periodic task will put the element back.
+        Unless the confirmation (ONCE ACK) has arrived, a periodic task will put the element back.
         """
         if self._awaiting_ack is not None:
             self._pop_acks.disown(self._awaiting_ack)
@@ -184,10 +197,11 @@ class UnackedPops:
             self._held_bytes.pop(self, None)
 
     def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
-        """Put a popped element back if the client has sent ONCE ACK for it and then disconnected.
+        """Put a popped element back if the client disconnected right after confirming it.
 
-        A client uses an element only after it has the reply to its ACK, and this client will never
-        get that reply. Returns whether the element is put back.
+        A client confirms an element with ONCE ACK, but uses the element only after it has the reply
+        to that command. A disconnected client never gets the reply, so the element would be lost.
+        Returns whether the element is put back.
         """
         delivery = self._awaiting_ack
         if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):
@@ -207,12 +221,14 @@ class UnackedPops:
             self._unacked = []
 
     def on_disconnect(self, *, was_reset: bool, output_buffer: OutputBuffer | None = None) -> None:
-        """Put back the popped elements that the client has certainly not read, and confirm the
-        rest.
+        """Decide, for each unconfirmed pop, whether the disconnected client got the element.
+
+        An element that the client has certainly not read is put back. All others count as
+        delivered.
 
         ``was_reset`` says that a call on the socket has raised ConnectionResetError. The kernel
-        reports a reset to only one call, which may be a send by ``output_buffer`` on another
-        thread. So this method also asks the buffer whether it has seen a reset.
+        raises that error only once, and the thread that sends from ``output_buffer`` may have got
+        it instead. So this method asks the buffer too.
         """
         self._stop_awaiting_ack()
         sock, sent_bytes = self._socket.sock, self._sent_bytes()
@@ -224,7 +240,8 @@ class UnackedPops:
             if is_reply_lost(sock, sent_bytes - end_bytes, was_reset=was_reset):
                 break
             self._pop_acks.ack(delivery)
-        for delivery, _ in self._unacked:  # requeue the first lost reply and all later ones
+        # Put back the element of the first lost reply, and the elements of all later replies.
+        for delivery, _ in self._unacked:
             if not delivery.is_settled:
                 reset_on_close(sock)
                 self._pop_acks.requeue(delivery)

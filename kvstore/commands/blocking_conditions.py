@@ -43,7 +43,7 @@ _NEW: Final = b">"  # the id with which XREADGROUP asks for undelivered entries
 
 
 class UnblockedError(BadRequestError):
-    """A client was unblocked without data."""
+    """A blocking command was ended early, for example because its stream was deleted."""
 
     resp_code = "UNBLOCKED"
 
@@ -97,7 +97,10 @@ def destination_of(argv: Argv) -> bytes | None:
 
 
 def list_pop_side(argv: Argv) -> bytes:
-    """Return the end, LEFT or RIGHT, that a request on one key pops from; b"" if it pops no list."""
+    """Return LEFT or RIGHT: the end of the list from which this blocking command pops.
+
+    Returns b"" if the command does not pop from a list. ``argv`` must wait on a single key.
+    """
     match lookup(argv).name:
         case "BLPOP":
             return b"LEFT"
@@ -126,8 +129,9 @@ def pushed_elements(argv: Argv) -> tuple[ValueType, int] | None:
 
 
 def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
-    """Return the condition and the request for each key that a blocked client waits on.
+    """Map each key that a blocking command waits on to (what to wait for, what to run then).
 
+    The command to run names only that key: for ``BLPOP a b 0``, key ``a`` gets ``BLPOP a 0``.
     Raises WrongTypeError.
     """
     spec = lookup(argv)
@@ -172,10 +176,13 @@ def _stream_conditions(
 def count_servable_clients(
     keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 0
 ) -> int:
-    """Return how many of the clients that wait at ``key`` for the condition ``queue`` can proceed.
+    """Return how many of the clients that are blocked on ``key`` could get a reply now.
 
-    For a list, ``coming`` elements that are about to be pushed are counted too. If the clients wait
-    in XREADGROUP and the stream or the group has been deleted, raise the error to send them.
+    ``queue`` says what those clients wait for. For a list, ``coming`` is the number of elements
+    that are about to be pushed, which count too.
+
+    If the clients wait in XREADGROUP, and their stream or group was deleted, this raises an error.
+    The caller sends that error to the clients.
     """
     value = keys.get(key)
     if not isinstance(value, str) or type_of(value) is not queue.kind:
@@ -198,8 +205,9 @@ def count_servable_clients(
     if queue.claim_ms is None:
         return new_count
     if group.sequence is None:
-        # Pending entries may be claimable, but counting them needs an index that the group's first
-        # XREADGROUP CLAIM builds. So wake one extra client, whose request will build that index.
+        # With CLAIM, a client can also be served with pending entries that have been idle for long
+        # enough. Counting those needs an index, which the group does not have yet. So wake one
+        # extra client, whose XREADGROUP CLAIM will build the index.
         return new_count + 1
     waits_ms = islice(_claim_waits_ms(stream, group, queue.claim_ms), ENTRIES_MAX)
     return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))

@@ -135,8 +135,8 @@ def require_known_command(argv: Argv, error: KVError) -> None:
     try:
         validate(argv)
     except TooLargeError:
-        # A size error only means that the primary has a different size limit, not that the command
-        # is unknown here.
+        # This node knows the command, and merely has another size limit than the primary. That is
+        # no reason to halt.
         pass
     except BadRequestError as mistake:
         raise NewerProgramNeededError(
@@ -163,8 +163,9 @@ def _simple_kind_of(spec: CommandSpec) -> str:
         return ""
     if "write" in spec.flags:
         return "write"
-    # Exclude reads that need a cluster level (feature version) above 1, because the fast path does
-    # not check that all nodes support them. Writes get that check on either path.
+    # A newer read command is allowed only once all members support it (``spec.level``). The fast
+    # path does not check that for reads, so only reads of level 1 may take it. For writes, the fast
+    # path does check the level.
     return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 
@@ -175,10 +176,12 @@ _SESSION: Final = COMMANDS["SESSION"]
 def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
     """Return "read" or "write" if all requests are of that kind and may take the fast path.
 
-    Otherwise return "". The fast path makes one admission check for the whole pipeline, so it is
-    only for commands whose arguments need no individual checks. That excludes a command that may
-    block. It also excludes an expiry in Unix time, because the offset between Unix time and the
-    cluster's clock may have to be logged first.
+    Otherwise return "". The fast path checks the whole pipeline once, and does not look at the
+    arguments of each command. Two kinds of commands therefore can't take it:
+
+    - A command that may block.
+    - A command with an expiry in Unix time. Before such a command, the node may have to log the
+      offset between Unix time and the cluster's own clock.
     """
     kind = ""
     for item in items:

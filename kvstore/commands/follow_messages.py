@@ -1,12 +1,15 @@
 """Encodes the change messages that watchers (FOLLOW) receive.
 
-In RESP, one message has a write's revision and all of its changes:
+In RESP, each write produces one message. It has the write's *revision*, a number that grows with
+each write, and then all changed keys. In this example, a write sets config:a and deletes config:b:
 
     changes 1766000000000012 config:a string 1766000000000012 {"on":true} config:b none 1766000000000012 (null)
 
-Each key is followed by its type as TYPE names it, its version, and its value if that is a string. A
-message without a key is a progress notification: it carries only the revision. If the watcher asked
-for the existing keys, they are sent with the revision 0, before the first progress notification.
+Each key is followed by its type as TYPE names it, its version, and its value if that is a string.
+
+A message without keys only tells the watcher which revision the store has reached. If the watcher
+asked for the existing keys, they come first, with the revision 0. The first message without keys
+follows them.
 
 In the plain-text protocol and in server-sent events, each key has its own JSON object:
 
@@ -40,7 +43,7 @@ FIELDS_PER_KEY: Final = 4  # a RESP message has four items per key: name, type, 
 
 
 class MessageFormat(Enum):
-    """The wire format of change messages. The values of RESP2 and RESP3 are their versions."""
+    """The wire format of change messages. For RESP, the enum value is the protocol version."""
 
     RESP2 = 2
     RESP3 = 3

@@ -10,7 +10,7 @@ from kvstore.protocol.replies import Argv
 
 
 class Treatment(Flag):
-    """The special treatment that a command gets because clients send it while connecting."""
+    """Special rules for commands such as AUTH and HELLO, which clients send while connecting."""
 
     NONE = 0
     # CLIENT PAUSE does not delay the command, so that an operator can connect and end the pause.
@@ -22,7 +22,8 @@ class Treatment(Flag):
     ALL = UNPAUSED | ALLOWED_WHEN_FULL | DROPPED_IF_ABANDONED
 
 
-# An entry without a subcommand matches that command with any arguments.
+# The keys are (command,) or (command, subcommand). A key such as (b"AUTH",) matches AUTH with any
+# arguments.
 _HANDSHAKE_COMMANDS: Final[Mapping[tuple[bytes, ...], Treatment]] = {
     (b"AUTH",): Treatment.ALL,
     (b"HELLO",): Treatment.ALL,

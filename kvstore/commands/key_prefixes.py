@@ -20,9 +20,11 @@ from typing import Final, NamedTuple
 
 PREFIX_CHARS_MAX: Final = 128
 _SEPARATORS: Final = r"-:./_|#@= "
-# A segment of a name counts as a word, not an id, if it has at most two digits, like v2, oauth2 or
-# Django's ``:1:``. If a name does not start with a word and a separator, its prefix is the letters
-# before a number: ``user`` for ``user123``.
+# Matches a key's prefix: its leading words, each with the separator after it. For
+# ``user:4711:cart`` that is ``user:``. A segment with more than two digits is taken for an id and
+# ends the prefix, so v2, oauth2 and Django's ``:1:`` are still words.
+#
+# If that finds no prefix, the letters before a number are used: ``user`` for ``user123``.
 _PREFIX: Final = re.compile(
     rf"(?:[^{_SEPARATORS}0-9]*(?:[0-9][^{_SEPARATORS}0-9]*){{0,2}}[{_SEPARATORS}])+"
     rf"|[A-Za-z]+(?=[0-9]+(?:[{_SEPARATORS}]|$))|"
@@ -31,8 +33,8 @@ _PREFIX: Final = re.compile(
 # A prefix is reported only if it has at least this fraction of all bytes.
 _TOP_LEVEL_SHARE_MIN: Final = 0.001
 _NESTED_SHARE_MIN: Final = 0.01
-# A nested prefix such as ``user:alice:`` is reported only if it has many keys or large keys. If it
-# has just a few small ones, they probably describe a single object and are not worth a row.
+# A nested prefix such as ``user:alice:`` is reported only if it has many keys or large keys. A few
+# small keys probably describe a single object, which is not worth its own line in the report.
 _NESTED_KEYS_MIN: Final = 10
 _NESTED_MEAN_BYTES_MIN: Final = 32 * 1024
 
@@ -91,12 +93,12 @@ class UsageTable(Mapping[str, Usage]):
         self._packed[name] = _PACKED_USAGE.pack(*total)
 
     def add_all(self, other: Mapping[str, Usage], factor: float = 1) -> None:
-        """Add each usage in ``other``, multiplied by ``factor``, to the same name in this table."""
+        """Add all entries of ``other`` to this table, each multiplied by ``factor``."""
         for name, usage in other.items():
             self.add(name, Usage().plus(usage, factor))
 
     def pop(self, name: str) -> Usage:
-        """Remove a name. Returns its totals."""
+        """Remove the entry for ``name``, and return its key count and memory."""
         return Usage(*_PACKED_USAGE.unpack(self._packed.pop(name)))
 
 
@@ -114,8 +116,8 @@ def _parent(prefix: str) -> str:
 def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> UsageTable:
     """Return a new table in which each prefix that fails ``is_kept`` is merged into its parent.
 
-    For example, ``user:alice:`` is merged into ``user:``. If that is all that ``user:`` contains,
-    the row keeps the more precise name ``user:alice:``. This empties ``prefixes``.
+    For example, ``user:alice:`` is merged into ``user:``. If ``user:`` has no other keys, the
+    merged entry keeps the more precise name ``user:alice:``. This empties ``prefixes``.
     """
     by_length: defaultdict[int, list[str]] = defaultdict(list)
     for prefix in prefixes:
@@ -146,9 +148,10 @@ def compact(prefixes: UsageTable, count_max: int) -> UsageTable:
 
 
 def take_significant(prefixes: UsageTable, count_max: int) -> UsageTable:
-    """Return a table with the root and at most ``count_max`` prefixes large enough to report.
+    """Return a table of at most ``count_max`` key prefixes that use a notable share of memory.
 
-    Empties ``prefixes``.
+    The other prefixes are merged into their parents. The empty prefix "" collects what is left, and
+    does not count toward ``count_max``. This empties ``prefixes``.
     """
     total_bytes = prefixes.total.bytes
 

@@ -51,9 +51,9 @@ def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[byt
 
 def record_key_access(tracker: KeyAccessTracker, database: int, commands: Sequence[Argv]) -> None:
     """Record the key accesses of validated requests that this node has just executed."""
-    # Under LRU, skip a plain ``SET key value``. The time of a key's last write can be derived from
-    # its version number anyway. Skipping it also makes write-only keys be evicted before keys that
-    # are read.
+    # Plain ``SET key value`` commands are recorded only under LFU. LRU does not need them, because
+    # it can derive the time of a key's last write from the key's version. As a side effect, keys
+    # that are only written are evicted before keys that are read.
     if type(commands) is FastPathGets or (type(commands) is FastPathSets and tracker.is_lfu):
         tracker.record(database, commands.keys)
     elif type(commands) is not FastPathSets:

@@ -183,7 +183,7 @@ class _Scan:
     def _run_pass(
         self, database: int, options: Argv, is_enough: Callable[[float], bool] = lambda _: False
     ) -> tuple[_Tally, bool]:
-        """Page through a database with MEMORY SCAN, and add up the pages.
+        """Scan a database with MEMORY SCAN, and add up the memory that the replies report.
 
         Stop early once ``is_enough(number of keys examined)`` is true. Return the totals, and
         whether the end of the database was reached.
@@ -256,7 +256,10 @@ def build_report(
 
 
 def _rows(column: str, groups: Mapping[_Group, Usage]) -> list[Document]:
-    """Return a report row for each group that has keys, the largest first."""
+    """Turn the memory usage of each group of keys into a report row, the largest first.
+
+    ``column`` is the field that holds the group's name. Groups without keys are left out.
+    """
     rows: list[Document] = [
         {column: name, **_fields(usage)} for name, usage in groups.items() if usage.keys
     ]

@@ -82,7 +82,8 @@ def _unknown_command_text(argv: Argv) -> str:
         if len(args) >= 128:
             break
         args += f"'{printable(arg[: 128 - len(args)])}' "
-    # Client libraries detect missing modules by matching Redis' error text, so our hint goes last.
+    # Client libraries detect a missing module by matching Redis' error text. So keep that text
+    # intact, and append our own hint about the module after it.
     hint = module_hint(argv[0])
     return f"unknown command '{printable(argv[0])}', with args beginning with: {args}{hint}"
 

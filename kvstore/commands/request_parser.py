@@ -79,9 +79,10 @@ class RequestParser(Parser):
         )
 
     def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
-        """Return whether a RESP request is half received, and small enough for these limits.
+        """Return whether a RESP request is partly received, and is not too large so far.
 
-        Its size is judged by the lengths that it has announced so far.
+        The lengths that the request has announced must not exceed ``bytes_max`` bytes or
+        ``argc_max`` arguments.
         """
         scanner = self._scanner
         return type(scanner) is RequestScanner and scanner.has_partial_within(bytes_max, argc_max)
@@ -159,7 +160,10 @@ class RequestParser(Parser):
 
 
 def _is_inline_resp(line: bytes) -> bool:
-    """Whether the first line selects RESP although it does not begin with ``*``."""
+    """Whether a connection's first line, which has no leading ``*``, is a Redis inline command.
+
+    If so, the connection speaks RESP, and not this server's plain-text protocol.
+    """
     if line[-1:] != b"\r":
         return False
     try:

@@ -46,7 +46,7 @@ _SESSION: Final = SubcommandTable(
     Subcommand("OPEN"),
 )
 
-# BATCH and RESUME accept any number of arguments here, because
+# ONCE BATCH and ONCE RESUME accept any number of arguments in this table, because
 # ``kvstore/client_state/batch_session.py`` checks their arguments itself.
 _ONCE: Final = SubcommandTable(
     Subcommand("ACK <session> <batch>"),

@@ -114,7 +114,7 @@ class LineScanner:
         self.line_bytes_max = self._limit
 
     def rewind(self) -> int:
-        """After ``scan`` has raised, return the offset of the offending line in its buffer."""
+        """After ``scan`` has raised an error, return the buffer offset of the invalid line."""
         return self._request_start
 
     def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
@@ -425,7 +425,8 @@ def _json_reply_for_help(argv: Argv, reply: Reply, revision: int) -> Fields:
 # The commands whose replies have special fields. All others answer {"status": "OK", "value": ...}.
 _REPLY_FORMATTERS: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
     "SET": _json_reply_for_set,
-    # A plain-text GET is executed as GETS, so its reply has the key's version too.
+    # In the plain-text protocol, GET returns the key's version along with its value. It is
+    # therefore executed as GETS, the command that returns both.
     "GET": _json_reply_for_get,
     "GETS": _json_reply_for_get,
     "DEL": _json_reply_for_del,

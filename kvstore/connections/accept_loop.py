@@ -20,8 +20,9 @@ class AcceptLoopServer(socketserver.TCPServer):
     """A server whose accepting thread sleeps until a client connects, or until ``shutdown``."""
 
     def __init__(self, listening: socket.socket, address: tuple[str, int] = ("", 0)) -> None:
-        """Serve on a socket that is already bound. It replaces socketserver's own, which is IPv4
-        only.
+        """Serve on ``listening``, a socket that is already bound.
+
+        The socket that ``socketserver`` creates by itself is closed, because it supports only IPv4.
         """
         super().__init__(address, socketserver.BaseRequestHandler, bind_and_activate=False)
         self.socket.close()

@@ -32,9 +32,11 @@ from raft.transport.event_loop import Step
 # The writes that are proposed together must fit into one message to the primary. Up to this many
 # requests always fit, so their sizes need not be added up.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
-# New requests normally wait until the previous batch is done, but for at most LATE_S, because their
-# own timeout starts only when they are submitted. If the network delay between nodes is
-# DISTANT_LATE_S or more, writes wait for at most DISTANT_LATE_S.
+# New requests normally wait until the previous batch is done. Their timeout does not run during
+# that wait, so LATE_S limits the wait.
+#
+# If the nodes are far apart, writes wait for at most DISTANT_LATE_S instead. The same constant is
+# the network delay from which nodes count as far apart.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
 # If a write pushes an element that a blocked client waits for, that client's pop is proposed right
@@ -58,7 +60,10 @@ class _Queue:
         return taken
 
     def end_flight(self, began_s: float) -> None:
-        """Note that the requests submitted at ``began_s`` are done. Later ones may be in flight."""
+        """Note that the batch that was submitted at ``began_s`` is done.
+
+        This has no effect if a newer batch has been submitted since.
+        """
         if self.in_flight_since_s == began_s:
             self.in_flight_since_s = -math.inf
 
@@ -74,8 +79,8 @@ class Batch:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._is_async = service.settings.replication == "async"
-        # The reads of clients that only the primary may serve, and of clients that any node may
-        # serve.
+        # Two queues of reads: one for clients that need the primary, and one for clients that any
+        # node may serve.
         self._primary_only_reads, self._any_node_reads = _Queue(), _Queue()
         # The writes that are answered after they are applied, and those that are answered earlier,
         # which happens only with asynchronous replication.
@@ -84,22 +89,21 @@ class Batch:
         self._write_queues = self._writes, self._early_ack_writes
         self._scripts: list[Request] = []
         self._fair_queue = service.fair_queue
-        # The requests that were held back so that other clients get their share of the processor
-        # (``FairQueue``), and may run now. Any thread may append.
+        # ``FairQueue`` delays expensive requests, so that other clients get their share of the
+        # processor. When it lets a request run, the request is put here. Any thread may append.
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
         self._leader_changes = 0  # The node's count of leader changes at the last ``start``.
-        # Says whether simple commands may skip the admission checks. It caches its answers until
-        # the next ``start``.
+        # Says whether ordinary reads and writes may skip the usual checks, because none could fail
+        # right now. Its answers are cached, and each call of ``Batch.start`` clears that cache.
         self.shortcut = Shortcut(service)
 
     # ---- Collecting requests ----
 
     def add_in_turn(self, request: Request) -> None:
-        """Add a request to the batch: at once if it is cheap, and otherwise when its client is
-        next.
+        """Add a request to the batch, now if it is cheap, or else when it is its client's turn.
 
-        ``FairQueue`` decides which client is next, so that all get a fair share of the processor. A
+        ``FairQueue`` lets clients take turns, so that all get a fair share of the processor. A
         blocking command such as BLPOP is never batched, so it starts at once.
         """
         if request.kind == "wait":
@@ -110,8 +114,9 @@ class Batch:
             self.add(request)
 
     def _on_granted(self, request: Request) -> None:
-        """Queue a request that the fair queue now lets run. Any thread. Continues in
-        ``_add_granted``.
+        """Called by ``FairQueue``, on any thread, when a delayed request may run.
+
+        The event loop later picks the request up, in ``_add_granted``.
         """
         self._granted.append(request)
         self.step.schedule()
@@ -191,10 +196,10 @@ class Batch:
             self.step.timer.reschedule(next_s)
 
     def _start_reads(self, queue: _Queue, now_s: float) -> float:
-        """Submit the queued reads, unless the previous reads are unfinished and less than LATE_S
-        old.
+        """Submit the queued reads, unless they must wait for the previous reads to finish.
 
-        Returns the time at which to try again, or infinity if the queue is now empty.
+        They wait until at most LATE_S after the previous reads began. Returns the time at which to
+        try again, or infinity if the queue is now empty.
         """
         due_s = queue.in_flight_since_s + LATE_S
         if now_s < due_s:
@@ -242,7 +247,7 @@ class Batch:
     ) -> None:
         queue.end_flight(began_s)
         if isinstance(writes[0].failure, AskAgainError):
-            # These writes go ahead of the ones that have arrived since.
+            # Queue these writes again, ahead of any that arrived while they were in flight.
             _requeue_writes(queue, [*writes, *queue.take_all()])
         else:
             _answer(began_s, writes, last_index)
@@ -259,17 +264,18 @@ def _requeue_writes(queue: _Queue, writes: list[Request]) -> None:
 
 
 def _may_go_on(request: Request, *, is_same_leader: bool) -> bool:
-    """Whether a request that has waited may stay in the batch.
+    """Whether a delayed request should still be executed by the event loop.
 
-    If not, this function has either failed the request because its client has left, or handed it to
-    the client's thread.
+    If the result is False, this function has already dealt with the request. It has failed the
+    request if the client has left, and otherwise handed it to the client's thread.
     """
     if refuse_if_abandoned(request):
         _answer(request.client.service.clock.now_s(), [request], 0)
     elif is_same_leader or request.client.is_served_by_any_node:
         return True
     else:
-        # The leader has changed, and only the primary serves this client. Its thread redirects it.
+        # The leader has changed, and this client needs the primary. Hand the request to the
+        # client's thread, which sends the redirect.
         _return_to_client_thread(request)
     return False
 
@@ -278,7 +284,8 @@ def _fitting_count(requests: Sequence[Request]) -> int:
     """Return how many of the first requests fit in one message to the primary."""
     if len(requests) <= _ALWAYS_FITTING_COUNT:
         return len(requests)
-    # A request whose ``size_bytes`` is 0 came from a single recv, so it has at most RECEIVE_BYTES.
+    # A ``size_bytes`` of 0 means that the request was not measured. Such a request arrived in a
+    # single recv, so RECEIVE_BYTES is an upper bound.
     sizes = itertools.accumulate([request.size_bytes or RECEIVE_BYTES for request in requests])
     return bisect_right([*sizes], DATA_BYTES_MAX)
 
@@ -290,7 +297,7 @@ def _return_to_client_thread(request: Request) -> None:
 
 
 def _answer(began_s: float, requests: Sequence[Request], last_index: int) -> None:
-    """Send the replies to the requests of a finished attempt, and count them in the statistics.
+    """Send the replies to requests that have finished, and count them in the statistics.
 
     A failed request that may be retried is handed to its client's thread instead.
     """

@@ -1,18 +1,18 @@
 """``ClientMover``: a node that is about to stop sends its clients to the others, a few at a time.
 
-Only connections in session mode are moved. They belong to failover clients and proxies, which
-reconnect and resume their requests by themselves.
+Only clients that reconnect and retry their requests by themselves are moved. Those are this
+project's failover clients and kv-proxy, which identify themselves with ONCE HELLO.
 
 Rule 1: a connection is moved if it subscribes, is blocked, or was active recently. All others stay
 until the node stops, and so do those of failure detectors and those that use MONITOR or FOLLOW.
 Rule 2: the node answers what a connection has sent, and then closes it. To the client this looks
-like a failure, not like CLIENT KILL. The node keeps running until those replies are out. Otherwise
-the client would see its probe fail, leave at once, and repeat an unanswered PUBLISH.
-Rule 3: a subscriber is not closed, because that could destroy messages still on their way to it. It
-gets a *ticket*, with which it continues at another node (``kvstore/feeds/handover.py``).
-Rule 4: the move takes at most MOVE_S_MAX, and ends as soon as more waiting would help no client.
-Rule 5: a client that subscribes during the move either gets a ticket, or is refused and subscribes
-at the next node.
+like a failure, not like CLIENT KILL. The node keeps running until those replies are out. If it
+stopped sooner, the client's liveness check would fail. The client would then switch nodes without
+waiting for its replies, and might send a PUBLISH twice. Rule 3: a subscriber is not closed, because
+that could destroy messages still on their way to it. It gets a *ticket*, with which it continues at
+another node (``kvstore/feeds/handover.py``). Rule 4: the move takes at most MOVE_S_MAX, and ends as
+soon as more waiting would help no client. Rule 5: a client that subscribes during the move either
+gets a ticket, or is refused and subscribes at the next node.
 
 See docs/adr/0055. This runs on the thread ``main``.
 """
@@ -48,7 +48,10 @@ SCAN_INTERVAL_S: Final = 0.5  # How often to search for connections that have be
 
 
 class ClientMover:
-    """Moves a stopping node's failover clients to other nodes, at a limited rate."""
+    """Makes clients reconnect to other nodes before this node stops, at a limited rate.
+
+    This is only for clients that reconnect and retry by themselves, such as kv-proxy.
+    """
 
     def __init__(
         self, service: Service, connections: Callable[[], Iterable[ClientConnection]]
@@ -61,8 +64,9 @@ class ClientMover:
         self._moved: set[Client] = set()
 
     def run(self) -> bool:
-        """Move the clients, and block until that is done. Returns whether it took more than one
-        step.
+        """Move the clients to other nodes, and block until that is done.
+
+        Returns whether this method had to sleep at least once.
         """
         never, has_waited = threading.Event(), False
         while self.step():
@@ -71,7 +75,7 @@ class ClientMover:
         return has_waited
 
     def step(self) -> bool:
-        """Move the connections that are due. Returns whether another step is to follow."""
+        """Move the next few clients to other nodes. Returns True if it should be called again."""
         now_s = self._clock.now_s()
         if obstacle := self._obstacle(now_s):
             self._scan(now_s)
@@ -90,7 +94,7 @@ class ClientMover:
         return True
 
     def _obstacle(self, now_s: float) -> str:
-        """Return why clients can't be moved now, or an empty string if they can."""
+        """Return why clients can't be sent to other nodes now, or "" if they can."""
         if not self._service.stopping_nodes.can_others_serve():
             return "no majority would be left"
         if self._service.node.internal.availability() is Availability.UNAVAILABLE:
@@ -98,11 +102,10 @@ class ClientMover:
         return "the time is up" if now_s >= self._deadline_s else ""
 
     def _may_outwait_obstacle(self, now_s: float) -> bool:
-        """Whether to keep waiting although the subscribers can't be moved to another node right
-        now.
+        """Whether to wait a little longer until another node can take over our subscribers.
 
-        A short wait often helps in a rolling restart, where the node that was restarted last may be
-        just about to reconnect to this one.
+        A short wait often helps in a rolling restart. The node that was restarted just before us
+        may be about to rejoin the cluster.
         """
         is_early = now_s < self._deadline_s - MOVE_S_MAX + GRACE_S
         has_subscribers = any(each.client.is_subscribed for each in self._due)
@@ -145,8 +148,9 @@ class ClientMover:
     def _try_end(self, connection: ClientConnection) -> bool:
         """Close a connection once its pending replies are sent, and return True.
 
-        Returns False, and leaves the connection open, if the client is just subscribing. A later
-        SUBSCRIBE on the closing connection is refused (``Executor._prepare_for_pushes``).
+        If the client is in the middle of a SUBSCRIBE, leave the connection open and return False.
+        Once the connection is closing, any new SUBSCRIBE on it is refused
+        (``Executor._prepare_for_pushes``).
         """
         client, tracking = connection.client, self._service.feeds.tracking
         with tracking.lock:
@@ -158,16 +162,16 @@ class ClientMover:
         return True
 
     def _is_leaving(self, client: Client) -> bool:
-        """Whether a client that was told to move to another node still needs this node.
+        """Whether we still owe output to a client that was told to move to another node.
 
-        It may be waiting for its last replies. A subscriber may be waiting for its ticket, a token
-        with which it continues its subscriptions at another node.
+        That output is its last replies or, for a subscriber, a token with which to continue its
+        subscriptions at another node.
         """
         if client.id not in self._service.clients:
             return False
-        # A proxy disconnects as soon as it has read the ticket, so wait until it is gone. A client
-        # library may not read its socket for a while, so for it, wait only until the ticket is
-        # sent.
+        # A subscriber gets a token for continuing at another node. A proxy disconnects as soon as
+        # it has read that token, so wait until the proxy is gone. A client library may not read its
+        # socket for a while, so wait only until its token has been sent.
         output = client.output_buffer
         return (
             client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)
@@ -185,9 +189,10 @@ def _only_subscribes(client: Client) -> bool:
 
 
 def _urgency(connection: ClientConnection) -> tuple[bool, bool, float]:
-    """Return the sort key for the order of moving. The connection with the highest key moves first.
+    """Return a sort key: the connection with the highest key is sent to another node first.
 
-    Subscribers are the most urgent, because only they lose something if the time runs out.
+    Subscribers come first, because they lose messages if this node stops before they have moved.
+    Other clients just retry.
     """
     client = connection.client
     return client.is_subscribed, client.is_blocked, client.last_request.at_s

@@ -52,7 +52,7 @@ class ClientThread:
         return self.thread.ident is None and self._starter.cancel(self._start)
 
     def submit(self, task: Callable[[], None]) -> None:
-        """Run ``task`` after the earlier ones. Any thread."""
+        """Run ``task`` on this thread, after the earlier tasks. Any thread may call this."""
         self._tasks.put(task)
         if self.thread.ident is None:
             self._starter.hurry(self._start)
@@ -71,7 +71,7 @@ class ClientThread:
 
 
 class ClientThreadPool:
-    """Hands out client threads, and keeps released ones briefly. Any thread."""
+    """A thread-safe pool of client threads. A released thread is kept briefly for reuse."""
 
     def __init__(self, loop: EventLoop, exits: Pacer) -> None:
         self._clock, self._exits = loop.clock, exits

@@ -28,16 +28,17 @@ class IdleQueue:
 
     def __init__(self) -> None:
         self._entries: list[tuple[float, int]] = []
-        self._times_s: dict[int, float] = {}  # The time of each entry, by client id.
+        # The time under which each client id is listed in ``_entries``.
+        self._times_s: dict[int, float] = {}
 
     def add(self, client_id: int, at_s: float) -> None:
-        """Add a client. If it is already in the queue, it keeps its earlier time."""
+        """Add a client whose last request was at ``at_s``. Do nothing if it was added before."""
         if client_id not in self._times_s:
             self._times_s[client_id] = at_s
             insort(self._entries, (at_s, client_id))
 
     def discard(self, client_id: int) -> None:
-        """Remove a client, if it is queued."""
+        """Remove a client. Do nothing if it is not present."""
         if (at_s := self._times_s.pop(client_id, None)) is not None:
             del self._entries[bisect_left(self._entries, (at_s, client_id))]
 
@@ -59,8 +60,9 @@ class ClientTimeouts:
     def __init__(self, service: Service, connections: Mapping[int, ClientConnection]) -> None:
         """``connections`` has the open connections by client id, and is kept up to date by its owner."""
         self._service, self._connections = service, connections
-        # A new request does not move a connection in this queue. The connection is then visited
-        # earlier than necessary, and queued again with its new time.
+        # The clients, sorted by the time of their last request. A new request does not update that
+        # time here. The client then seems to time out too early, and the check adds it again with
+        # the correct time.
         self._idle = IdleQueue()
 
     def check(self) -> None:
@@ -75,7 +77,7 @@ class ClientTimeouts:
                 service.active_clients.mark(client_id)
 
     def _visit(self, client_id: int, now_s: float) -> bool:
-        """Enforce the deadlines of one client. Returns whether it stays active."""
+        """Enforce the timeouts of one client. Returns whether the next check must visit it too."""
         client = local_clients(self._service).get(client_id)
         connection = self._connections.get(client_id)
         if client is None:
@@ -88,16 +90,16 @@ class ClientTimeouts:
         connection.disconnect_if_stalled(now_s)
         pops.requeue_if_overdue(now_s)
         self._close_if_idle(connection, now_s)
-        # Keep the order of these two tests. A connection records an unconfirmed pop before
-        # ``is_at_rest`` becomes true. In the other order, a pop that finishes between the tests
-        # would be missed.
+        # Test ``is_at_rest`` before ``needs_check``. When a BLPOP finishes, another thread first
+        # makes ``needs_check`` true, and then ``is_at_rest``. In the other order, we could see the
+        # old ``needs_check`` and the new ``is_at_rest``, and would stop checking this client.
         return not connection.is_at_rest or pops.needs_check
 
     def _close_if_idle(self, connection: ClientConnection, now_s: float) -> None:
         """Close the connection if it has been idle for longer than the setting ``timeout``.
 
-        A connection in any state other than IDLE is skipped. It is not forgotten: its return to
-        IDLE puts it on the list of clients for the next check.
+        A connection that is not in the state IDLE is skipped. When it returns to IDLE, it schedules
+        itself for the next check.
         """
         client, limit_s = connection.client, self._service.settings.idle_s_max
         if connection.state is not IDLE:

@@ -2,12 +2,13 @@
 
 The client's thread, ``client-N``, does whatever may be slow: a long pipeline, a long command, a
 large value, or waiting for a primary. While it sleeps, the event loop (thread ``raft-loop``) reads
-the socket (``kvstore/connections/reader.py``). ``connection_states.py`` says which of them owns the
-requests.
+the socket (``kvstore/connections/reader.py``). ``connection_states.py`` says which of the two
+handles the requests at any moment.
 
 A connection ends in one of these ways. In the first three, received requests are answered first.
 
-1. The client sends QUIT or closes its side. If it is blocked, the element goes to another client.
+1. The client sends QUIT or closes its side. A waiting BLPOP or the like is cancelled, so that the
+   next element goes to another client.
 2. The client violates the protocol. The error is the last reply.
 3. This node steps down or stops: ``stop_reading``. The client then looks for the new primary.
 4. The client is gone, by the rules of ``kvstore/system/keepalive.py``.
@@ -88,15 +89,16 @@ Ts = TypeVarTuple("Ts")
 RECEIVE_BYTES: Final = STEP_BYTES_MAX
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
-BUDGETED_READ_BYTES: Final = 256 * 1024  # It replaces PIPELINE_BYTES under --max-memory.
+# With --max-memory, this smaller read size is used instead of PIPELINE_BYTES.
+BUDGETED_READ_BYTES: Final = 256 * 1024
 # How long the commands after a MULTI are held back while more of the transaction is expected.
 TRANSACTION_HOLD_S: Final = 0.05
 _STALLED: Final = f"it has stalled for {STALL_S} s in the middle of a request or a reply"
 _POP_OVERDUE: Final = f"its host has not acknowledged a popped element for {POP_TIMEOUT_S} s"
 LINGER_S: Final = 10.0
-# The event loop encodes at most this many bytes of plain-text replies at a time. Encoding checks
-# each value for JSON, at 0.3 s per MiB. The loop reads nothing from its peers meanwhile, and would
-# take them for dead if that lasted long.
+# The event loop encodes at most this many bytes of plain-text replies at a time. Encoding is slow,
+# 0.3 s per MiB, because it tests whether each value is valid JSON. While the loop encodes, it reads
+# no messages from other nodes, and after a long gap it would think that they have failed.
 TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
 
 
@@ -162,12 +164,12 @@ class ClientConnection:
         # that are still to execute, and replies that are still to send.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
-        # An unexpected exception on the event loop. The client's thread raises it again, and
-        # closes.
+        # An unexpected exception that the event loop got while serving this connection. The
+        # client's thread raises it again, and closes the connection.
         self._failure: Exception | None = None
 
     def transition(self, event: str) -> ConnectionState:
-        """Change the state as TRANSITIONS says, and return the previous one. Any thread."""
+        """Apply ``event`` as TRANSITIONS says, and return the previous state. Thread-safe."""
         with self._lock:
             previous = self.state
             following = TRANSITIONS[event].get(previous)
@@ -177,27 +179,30 @@ class ClientConnection:
         return previous
 
     def stop_reading(self) -> None:
-        """Answer the requests that have already arrived, then close. Any thread."""
+        """Answer the requests that have already arrived, then close. Any thread may call this."""
         self.client.socket.record_close("this node stops, or can't serve it now", on_purpose=False)
         self.client.drain()
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
     def disconnect_if_stalled(self, now_s: float) -> None:
-        """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
-        # Read ``has_partial`` before the time of the last input. Even a complete request looks
-        # partial while it is being parsed, but ``read`` has updated the time by then. In the other
-        # order, an old time could make a fresh request look stalled.
+        """Disconnect a client that sent half a request, and then nothing for STALL_S.
+
+        This applies only while the event loop reads the socket. Any thread may call this.
+        """
+        # Read ``has_partial`` first, and ``at_s`` second. The event loop updates ``at_s`` when
+        # input arrives, and ``has_partial`` is true while it parses that input. In the other order,
+        # we could see the old time together with the new input, and disconnect a healthy client.
         is_partial = self.state is IDLE and self._parser.has_partial
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self.client.socket.disconnect(_STALLED, on_purpose=False)
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the connection has no request that could stall or use the processor. Any thread.
+        """Whether the connection is idle, or is only waiting in a command such as BLPOP.
 
-        ``ClientTimeouts`` stops checking such a connection. Any event that ends this state puts the
-        client back on the list of clients to check.
+        ``ClientTimeouts`` stops checking such a connection, until new activity puts it back on the
+        list of clients to check. Any thread may read this.
         """
         state = self.state
         if state is BATCHED:
@@ -205,8 +210,9 @@ class ClientConnection:
         return state in (IDLE, LISTENING) and not self._parser.has_partial
 
     def _is_executing(self) -> bool:
-        """Whether the client is waiting for this node, rather than this node for the client. Any
-        thread.
+        """Whether this node is working on a request of the client. Any thread may call this.
+
+        The result is False while the node waits for the client to send or read data.
         """
         has_no_request = self.state in (IDLE, LISTENING, CLOSED)
         return not (has_no_request or self._awaits_client)
@@ -295,7 +301,7 @@ class ClientConnection:
             self.client.socket.record_close(HOST_GONE, on_purpose=False)
 
     def _hand_to_loop(self) -> None:
-        """Let the event loop read until there is work for the client thread."""
+        """Let the event loop read the socket, until there is work for the client's thread."""
         client = self.client
         client.update_output_buffer()
         self._watches_disconnect = False
@@ -342,7 +348,7 @@ class ClientConnection:
             self._close()
 
     def _send_unsent(self) -> None:
-        """Send any replies that the batch has handed to this thread."""
+        """Send any replies that the event loop has left for the client's thread to send."""
         replies, self._unsent = self._unsent, None
         if replies is None:
             return
@@ -383,8 +389,9 @@ class ClientConnection:
             elif self._reply_socket.has_received:
                 self._feed_parser(self._reply_socket.pop_received())
             elif self.items and not wait_readable(self._sock, TRANSACTION_HOLD_S):
-                # Commands from MULTI on were held back until their EXEC arrives, but nothing more
-                # has come. The client may be waiting for the reply to MULTI, so execute them now.
+                # We hold back MULTI and the commands after it, in the hope that EXEC follows soon.
+                # But no more input has come. The client may be waiting for the reply to MULTI, so
+                # execute the commands now.
                 self._execute_items(is_sending=False)
                 continue
             elif self._parser.has_partial:
@@ -394,13 +401,16 @@ class ClientConnection:
             self._execute_items()
 
     def _receive_more(self) -> bytes:
-        """Wait for more of a partial request, and until ``--max-memory`` allows reading it."""
+        """Receive more bytes of an incomplete request.
+
+        This blocks until the client sends them, and until there is room under ``--max-memory``.
+        """
         budget = self._service.request_budget
         if not budget.is_limited:
             return self._await_client(receive_some, self._sock, PIPELINE_BYTES)
         client = self.client
-        # A client that has not logged in can send only short requests. It reserves no memory, so it
-        # can't hold up another client's long request.
+        # A client that has not logged in can send only short requests, so read them without
+        # reserving memory. A reservation would let such a client delay the long requests of others.
         if client.user is None:
             return self._await_client(receive_some, self._sock, RECEIVE_BYTES)
         lane = budget.lane(client, self._parser.bytes_needed)
@@ -470,9 +480,11 @@ class ClientConnection:
     def _on_left_unanswered(self) -> None:
         """Handle a client that has disconnected while the event loop was executing its request.
 
-        If the client waited before it left, it is counted as timed out, which helps to detect a
-        retry storm. If its remaining commands only set up the connection (HELLO, AUTH and the
-        like), they are dropped.
+        Unless the client left right after sending the request, count it as having timed out. That
+        count helps to detect a retry storm.
+
+        If the client's unexecuted commands are only setup commands, such as HELLO and AUTH, drop
+        them.
         """
         client, now_s = self.client, self._service.clock.now_s()
         if now_s >= client.last_request.at_s + PROMPT_S or has_timed_out(self._sock):
@@ -492,8 +504,9 @@ class ClientConnection:
         self.client.wire_protocol = self._parser.wire_protocol
         if (session := self.client.session_mode) is not None:
             items = session.take(self.client, items)
-            # After a protocol error, the rest of the client's ONCE BATCH will never arrive. Execute
-            # the commands that were held back for it now, so that the error is the last reply.
+            # Commands that the client has announced as a batch are held back until all have
+            # arrived. After a protocol error, the rest will never arrive. So release the held
+            # commands now, and the error becomes the last reply.
             if self._parser.broken:
                 items += session.release_held(self.client)
             self._parser.broken |= session.is_broken
@@ -521,8 +534,9 @@ class ClientConnection:
             data = receiver.receive(self._sock) if is_new else self._take_unparsed()
         except BlockingIOError:
             return True
-        # Treat the error as EOF, but record it. A host that has gone silent may only have lost its
-        # network.
+        # Treat a socket error as EOF, but record its cause. After a timeout, for example, the
+        # client may be alive and only have lost its network, so the close must not count as
+        # deliberate.
         except OSError as error:
             data = b""
             self._record_failure(error)
@@ -574,7 +588,10 @@ class ClientConnection:
         return True
 
     def end_postponement(self) -> None:
-        """Let the event loop read again. The next ``read`` takes the input that was kept."""
+        """Let the event loop read this socket again, after it had put off parsing a long input.
+
+        The next ``read`` parses that saved input first.
+        """
         self._hand_to_loop()
 
     @property
@@ -597,7 +614,8 @@ class ClientConnection:
     def _try_reserve(self, size_bytes: int) -> bool:
         """Reserve memory under ``--max-memory`` for the received part of a request.
 
-        Returns False if there is none to spare. The client's thread must then wait for it.
+        Returns False if not enough memory is free. The client's thread must then take over, because
+        only that thread can wait for memory.
         """
         lane = self._service.request_budget.lane(self.client, self._parser.bytes_needed)
         is_reserved = lane.try_reserve(self.client, size_bytes)
@@ -607,18 +625,19 @@ class ClientConnection:
     def execute_on_loop(self) -> bytes:
         """Execute the leading ``items`` that can't block, and return their encoded replies.
 
-        The result is empty if even the first needs the client's thread. Raises BarrierNeededError
-        if the first must wait for a barrier.
+        Returns b"" if the first item might block, and so must run on the client's thread. Raises
+        BarrierNeededError if the first item must wait for this node to catch up with the log.
         """
         replies = self.executor.execute_on_loop(self.items)
         del self.items[: len(replies)]
         return b"".join(replies)
 
     def end_batch(self) -> bool:
-        """Return to the state IDLE after the event loop has answered a request, and return True.
+        """Called when the event loop has answered a request. Returns whether it may go on.
 
-        Returns False if the event loop has stopped reading this socket meanwhile. The connection is
-        then closed, or its thread is woken.
+        Normally the connection becomes IDLE again, and the result is True. But the event loop may
+        have stopped reading this socket while the request ran. In that case this closes the
+        connection or wakes the client's thread, and returns False.
         """
         if self.transition("end_batch") is BATCHED:
             return True
@@ -631,9 +650,10 @@ class ClientConnection:
         return False
 
     def leave_loop(self, failure: Exception | None = None) -> None:
-        """Stop reading on the event loop, and close the connection or wake its thread.
+        """Stop reading on the event loop, and close the connection or wake the client's thread.
 
-        If a request is still in the batch, ``end_batch`` does that later.
+        If the event loop is still executing a request of this client, the closing or waking is left
+        to ``end_batch``.
         """
         self._loop.unregister(self.fd)
         if self.state is IDLE and failure is None and self._can_close_on_loop:
@@ -664,9 +684,9 @@ class ClientConnection:
         return self._has_ended and not must_linger and client.output_buffer is None
 
     def _wake_thread(self) -> None:
-        # As in Redis, an INFO on another connection must not be answered before a CONFIG SET that
-        # arrived earlier. So if the next command is a CONFIG SET, register it now: the thread may
-        # wake too late to do that.
+        # As in Redis, an INFO on another connection must see a CONFIG SET that arrived earlier. But
+        # this client's thread may wake only after that INFO has been answered. So if the next
+        # command is a CONFIG SET, announce it now, which makes the INFO wait for it.
         pending = self._service.runtime_config.pending_config_sets
         config_set = (
             PendingConfigSet(pending, self._service.clock)
@@ -727,7 +747,10 @@ class ClientConnection:
             self.send_batch_reply(data)
 
     def _encode_or_defer(self, request: Request) -> bytes:
-        """Return the encoded replies, or nothing if the client thread is to send them."""
+        """Return the encoded replies to ``request``.
+
+        If the event loop can't send them at once, leave them to the client's thread and return b"".
+        """
         client, commands = self.client, request.sent_commands()
         results = request_stats.replies_of(request)
         is_complete = len(results) == len(commands)
@@ -738,8 +761,8 @@ class ClientConnection:
             and (data := resp.encode_short_replies(results, client.protocol))
         ):
             return data
-        # Commands that are still to execute may wait for a primary afresh, whatever earlier ones
-        # have waited.
+        # A pipeline may wait for a primary for only a limited time. Restart that limit for the
+        # commands that have not been executed yet.
         self.executor.runner.reset_pipeline_timeout()
         limit_bytes = TEXT_REPLY_BYTES_MAX if client.wire_protocol == "lines" else REPLIES_BYTES_MAX
         if self.items and (refusal := _first_refusal(results)):
@@ -756,8 +779,8 @@ class ClientConnection:
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # Write to the socket directly only if nothing is waiting in the output buffer. The
-            # buffer can't fill during this send, because client-side caching invalidations are held
+            # Write to the socket directly only if the output buffer is empty. No message can be
+            # added to the buffer during our write: invalidations for client-side caching are held
             # back until ``engine.finish``.
             is_free = output_buffer is None or output_buffer.is_empty
             if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
@@ -807,7 +830,7 @@ def lingering_close(sock: socket.socket) -> None:
 
 
 def _first_refusal(results: Sequence[Result]) -> KVError | None:
-    """Return the first error in the results that means there is no primary here at the moment."""
+    """Return the first "no primary" or "not the primary" error in ``results``, or None."""
     for reply, _ in results:
         if isinstance(reply, NoPrimaryError) or type(reply) is NotPrimaryError:
             return reply

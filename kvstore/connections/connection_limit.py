@@ -1,11 +1,12 @@
 """Connection limits for a listening port. Each connection takes one of a fixed number of *slots*.
 
-When all slots are taken, the oldest unauthenticated connection is evicted. So a port never uses
-more files and threads than it has slots, and a flood of unauthenticated clients can't lock users
-out. The same happens near the system's limit on threads (``kvstore/system/thread_limit.py``).
+When all slots are taken, a new connection evicts the oldest one that has not logged in. So a port
+never uses more files and threads than it has slots, and a flood of unauthenticated clients can't
+lock users out. Such connections are also evicted when the process nears the system's limit on
+threads (``kvstore/system/thread_limit.py``).
 
-The failure detectors of clients probe the node without logging in. Their connections are not
-evicted, as long as they take no more than PROBING_SHARE_MAX of the slots.
+Some clients keep an extra connection, which never logs in, to check that the node is alive. Those
+connections are not evicted, as long as they take no more than PROBING_SHARE_MAX of the slots.
 """
 
 from __future__ import annotations
@@ -79,8 +80,9 @@ class ConnectionSlot:
     def start_tls(self, context: ssl.SSLContext) -> TlsSocket:
         """Wrap the socket in TLS. The caller then runs the handshake. Raises OSError."""
         self.sock = encrypted = TlsSocket(self.sock, context)
-        # ``disconnect`` sets the flag first and reads ``sock`` afterwards. If it runs concurrently,
-        # either it or this method shuts the new socket down.
+        # Another thread may be calling ``disconnect``, and may have got the old socket. It sets
+        # ``_is_disconnected`` before it reads ``sock``, so in that case we see the flag here, and
+        # shut the TLS socket down ourselves.
         if self._is_disconnected:
             shutdown_socket(encrypted)
         return encrypted
@@ -94,7 +96,7 @@ class ConnectionSlot:
         return True
 
     def disconnect(self) -> None:
-        """Shut the connection down. Any thread."""
+        """Shut the connection down. Any thread may call this."""
         self._is_disconnected = True
         if self.client is not None:
             self.client.socket.is_closed_on_purpose = True
@@ -110,9 +112,9 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
 
     daemon_threads = True
     request_queue_size = LISTEN_BACKLOG
-    # Under a system limit on threads, the node keeps some threads in reserve for its own work. This
-    # is the fraction of that reserve that this port's connections must leave free: 1.0 means all of
-    # it.
+    # If the system limits the number of threads, the node keeps some in reserve for its own work.
+    # Connections to this port must leave this fraction of the reserve unused. With 1.0, they use
+    # none of the reserved threads.
     task_reserve_share = 1.0
 
     def __init__(self, host: str, port: int, clock: Clock) -> None:
@@ -123,11 +125,12 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         # Guards the following fields, and is notified when a slot is freed.
         self._slot_freed = threading.Condition()
         self._slots: dict[object, ConnectionSlot] = {}  # The slots in use, by accepted socket.
-        # The candidates for eviction, oldest first. A slot whose client has logged in is removed
-        # only when eviction reaches it.
+        # The connections that may be closed to make room for new ones, oldest first. A client stays
+        # listed after it has logged in, until a search for a connection to close finds and removes
+        # it.
         self._unauthenticated: dict[object, ConnectionSlot] = {}
-        # The connections on which clients only probe whether this node is alive. They never log in,
-        # but are not evicted for that.
+        # The connections that clients use only to check whether this node is alive. They never log
+        # in, but unlike other such connections they are not closed to make room.
         self._spared: set[object] = set()
 
     @property
@@ -136,7 +139,7 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         return SLOTS_MAX
 
     def slot_of(self, request: object) -> ConnectionSlot:
-        """Return the slot of an accepted socket."""
+        """Return the object that tracks an accepted socket against the connection limit."""
         return self._slots[request]
 
     def handle_error(self, request: object, client_address: object) -> None:

@@ -1,9 +1,14 @@
-"""The states of a client connection, which say who owns its requests, and all their transitions.
+"""The states of a client connection, and all their transitions.
 
-A client is LISTENING instead of IDLE if it receives push messages or has turned replies off. A
-reply must not land in the middle of a push message, so all output of such a client goes through its
-output buffer. A client that only receives invalidations can be IDLE, because invalidations are held
-back while a reply is due (``kvstore/feeds/tracking/tracker.py``).
+A state says who handles the connection's requests: the event loop, or the client's own thread.
+
+Between requests, a connection is normally IDLE. It is LISTENING instead if it receives push
+messages or has turned replies off. All output of such a client goes through its output buffer, so
+that no reply lands in the middle of a push message.
+
+Invalidations for client-side caching are push messages too, but don't require LISTENING. They can't
+collide with a reply, because they are held back while a reply is due
+(``kvstore/feeds/tracking/tracker.py``).
 """
 
 from __future__ import annotations
@@ -18,19 +23,20 @@ class ConnectionState(IntEnum):
 
     # There is no request. The event loop reads the socket.
     IDLE = auto()
-    # There is no request. Any input makes the event loop wake the client's thread.
+    # As in IDLE, no request is in progress. But when input arrives, the event loop wakes the
+    # client's thread instead of handling the input itself.
     LISTENING = auto()
     # The event loop has received a long input, and will parse it later. Nobody reads the socket.
     POSTPONED = auto()
     # The event loop owns the requests, and reads the socket.
     BATCHED = auto()
-    # The event loop is executing a request, and further input has arrived, which the client's
-    # thread will handle afterwards. Until then, nobody reads the socket.
+    # The event loop is executing a request, and the client has sent more input. Nobody reads the
+    # socket until that request is done. The client's thread then takes over.
     BACKLOGGED = auto()
     # The event loop has handed requests or replies to the client's thread, which has yet to take
     # them.
     RETURNED = auto()
-    # The client's thread owns the requests, and reads the socket.
+    # The client's thread reads the socket and executes the requests.
     AWAKE = auto()
     CLOSED = auto()
 
@@ -43,14 +49,15 @@ TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "sleep": {AWAKE: IDLE, POSTPONED: IDLE},
     "listen": {AWAKE: LISTENING, POSTPONED: LISTENING},
     "postpone": {IDLE: POSTPONED},
-    # A new connection already has requests, because they arrived with the end of its TLS handshake.
+    # The first requests of a new connection arrived together with the end of its TLS handshake. The
+    # event loop executes them at once.
     "open_with_requests": {AWAKE: BATCHED},
     "begin_batch": {IDLE: BATCHED},
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
     "return": {BATCHED: RETURNED, BACKLOGGED: RETURNED},
     "take_back": {RETURNED: AWAKE},
-    # The event loop stops reading the socket. This event can repeat, because the loop may see the
-    # socket as readable once more afterwards. The repeat leaves the state unchanged.
+    # The event loop stops reading the socket. "leave_loop" can occur twice, because the socket may
+    # be reported as readable once more. The second time, the state does not change.
     "leave_loop": {IDLE: AWAKE, LISTENING: AWAKE, BATCHED: BACKLOGGED}
     | {state: state for state in (POSTPONED, BACKLOGGED, RETURNED, AWAKE, CLOSED)},
     "close": {IDLE: CLOSED, LISTENING: CLOSED, AWAKE: CLOSED},

@@ -58,8 +58,8 @@ class ServerCron:
         self._had_primary_s = service.clock.now_s()
         # When the next check of the clients and of the node's health is due.
         self._checks_due_s = service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
-        # How much the clients had sent in total before the last sleep. A change shows that they are
-        # active.
+        # The clients' total input at the time when the cron thread last went to sleep. If the total
+        # has changed since, clients are active.
         self._received = service.statistics.traffic.received.totals()
         self._resumed = threading.Event()  # Setting it ends the long sleep of an idle node.
         service.node.internal.call_when_idleness_ends(self._resumed.set)
@@ -101,8 +101,8 @@ class ServerCron:
             self._stopped.wait(INTERVAL_S)
         elif not self._stopped.is_set():
             self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
-            # Count the sleep as time with a primary. Had the node lost its primary, that would have
-            # woken this thread.
+            # The node had a primary throughout this long sleep, because losing the primary would
+            # have woken this thread.
             self._had_primary_s = service.clock.now_s()
 
     def tick(self) -> None:
@@ -127,7 +127,7 @@ class ServerCron:
             check_health(service, status)
 
     def _current_work(self) -> Iterator[Work]:
-        """Yield a description of each request that a client is waiting for, except blocked ones."""
+        """Describe each executing request. Blocked clients, as in BLPOP, are skipped."""
         clients = local_clients(self._service)
         for client in map(clients.get, self._service.active_clients.ids()):
             if client is not None and client.activity.is_executing() and not client.is_blocked:
@@ -143,8 +143,8 @@ class ServerCron:
         if has_leader and not service.node.stall_reason:
             self._had_primary_s = now_s
         elif silent_s > timeout_s and has_leader:
-            # This node hears the primary but applies no changes, so client-side caches may be
-            # stale.
+            # This node is connected to the primary, but has stopped applying the log. It therefore
+            # sends no invalidations, and client-side caches may be stale.
             service.feeds.tracking.invalidate_all()
         elif silent_s > timeout_s:
             # An election may have to be repeated, so blocked clients get two election timeouts, as

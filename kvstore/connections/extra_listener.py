@@ -31,5 +31,5 @@ class ExtraListener(AcceptLoopServer):
         self.between_accepts()
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Hand the connection to the TCP server, which assigns its slot."""
+        """Hand the connection to the main TCP server, which enforces the connection limit."""
         self._port.process_request(request, client_address)

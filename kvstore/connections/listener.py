@@ -49,8 +49,9 @@ from raft.util.fatal import FatalErrorGuard
 log = logging.getLogger(__name__)
 
 SHUTDOWN_DRAIN_S: Final = 3.0  # How long a stopping node waits for its last replies to be sent.
-# The accepting thread leaves accepting to the event loop whenever that can't block. If it can't do
-# so right after an accept, it tries again after this long.
+# Normally the event loop accepts new connections. When accepting might block, a separate thread
+# does it instead. That thread tries to hand the job back to the event loop after each connection,
+# and at this interval.
 POLL_INTERVAL_S: Final = 0.1
 # The event loop accepts connections only while this many more clients would fit under the limits on
 # connections and threads. The margin is needed because other threads accept at the same time.
@@ -61,7 +62,11 @@ BURST_ACCEPTS_MAX: Final = 8
 
 
 def _refuse_plaintext(sock: socket.socket, peer_port: int) -> None:
-    """Tell a non-TLS client to use TLS, in its own protocol. A peer also learns the peer port."""
+    """Answer a client that connected without TLS with an error that says to use TLS.
+
+    The error is in RESP or in plain text, whichever the client speaks. It carries ``peer_port``, in
+    case the client is another node.
+    """
     error = AccessError("this port speaks TLS: use rediss://, or redis-cli --tls")
     error.peer_port = peer_port
     is_redis = sock.recv(1, socket.MSG_PEEK) == b"*"
@@ -92,8 +97,8 @@ class TCPServer(LimitedTCPServer):
         # The reserved slots in use, by accepted socket. They let operators connect beyond the
         # limit. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
-        # True if an operator's connection beyond --max-clients has taken one of the last threads
-        # that the system allows. Regular connections must leave those threads free.
+        # If the system limits the number of threads, the last few are reserved for operators who
+        # connect beyond --max-clients. This is True if such a connection has taken one of them.
         self._uses_thread_reserve = False
         # True once accepting has stopped. It is set before ``close_clients`` goes through the
         # connections, so a connection that opens later closes itself.
@@ -169,8 +174,9 @@ class TCPServer(LimitedTCPServer):
         return list(self._connections.values())
 
     def move_clients(self) -> bool:
-        """Stop accepting, and move the failover clients to other nodes. Returns whether it had to
-        wait.
+        """Stop accepting, and send the clients that reconnect by themselves to other nodes.
+
+        This blocks until they have moved. Returns whether it had to wait for any of them.
         """
         self._stop_accepting()
         self._close_listening_sockets()
@@ -205,7 +211,7 @@ class TCPServer(LimitedTCPServer):
         self.service.scripts.stop()
 
     def close_clients(self) -> None:
-        """Let every client look for the new primary: answer what has arrived, then close."""
+        """Answer pending requests and close all connections, so clients find the new primary."""
         for connection in self._list_connections():
             connection.stop_reading()
         if self._is_shut:
@@ -218,9 +224,9 @@ class TCPServer(LimitedTCPServer):
             self._slot_freed.wait_for(lambda: not self._slots, SHUTDOWN_DRAIN_S)
 
     def step_down(self) -> None:
-        """Close the clients that need the primary itself, now that another node leads."""
+        """After losing leadership, disconnect the clients that only the primary may serve."""
         if self.service.settings.witness:
-            # A witness stores no keys and never serves as the primary, so it has no such clients.
+            # A witness stores no keys, so no client is using it as the primary.
             return
         if not self.service.serves_as_secondary:
             self.close_clients()
@@ -233,14 +239,20 @@ class TCPServer(LimitedTCPServer):
     # ---- Thread accept-clients, or the event loop in its place ----
 
     def service_actions(self) -> None:
-        """Leave accepting to the event loop for as long as possible. Called after each accept."""
+        """Hand the job of accepting connections to the event loop, until that might block.
+
+        ``socketserver`` calls this on its own thread after each accept.
+        """
         self._lend(0)
 
     def _lend(self, index: int) -> None:
-        """Let the event loop accept on ``sockets[index]``, and sleep until it hands that job back.
+        """Let the event loop accept connections on ``sockets[index]``, while this thread sleeps.
 
-        If clients are waiting and no thread is idle, this also switches to starting new client
-        threads in the background, so that the event loop need not wait for them.
+        Returns when accepting might block, so that this thread has to do it again.
+
+        Each connection needs a thread, and the event loop must not wait for one to start. So if
+        clients are waiting and no thread is idle, first arrange for new threads to start in the
+        background.
         """
         if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
             self._client_threads.starter.activate()
@@ -257,10 +269,11 @@ class TCPServer(LimitedTCPServer):
         return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
 
     def _is_thread_reserve_free(self) -> bool:
-        """Whether no client is using one of the last threads, which are reserved for operators.
+        """Whether all the threads that are reserved for operators are unused.
 
-        While such a thread exists, idle threads must not be reused for regular connections. A
-        regular connection could get the reserved thread that way, and keep it for ever.
+        If the system limits the number of threads, the last few are reserved for operators. Once
+        such a thread has been started, regular connections must not reuse idle threads. Otherwise
+        one of them could get the reserved thread, and keep it for ever.
         """
         if self._uses_thread_reserve and self._allows(1):
             self._uses_thread_reserve = False
@@ -275,10 +288,9 @@ class TCPServer(LimitedTCPServer):
         self.process_request(*accept_client(listening))
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Serve a new connection, unless it is useless because its client has already given up.
+        """Serve a new connection, or close it if its client has already timed out and left.
 
-        Such a connection is closed only if the client has sent nothing but setup commands such as
-        HELLO.
+        The connection is still served if the client sent more than setup commands such as HELLO.
         """
         assert isinstance(request, socket.socket)
         if has_timed_out(request):
@@ -292,8 +304,10 @@ class TCPServer(LimitedTCPServer):
 
     @property
     def slots_max(self) -> int:
-        """The number of slots: ``--max-clients``, minus the HTTP clients, plus the reserved slots
-        in use.
+        """How many connections this port may have at the moment.
+
+        HTTP clients count toward ``--max-clients`` too, so they are subtracted. Connections that
+        were admitted beyond the limit, for operators, are added.
         """
         service = self.service
         return service.settings.max_clients - service.http_clients_count + len(self._reserved)
@@ -310,8 +324,8 @@ class TCPServer(LimitedTCPServer):
         with self._slot_freed:
             if not may_run and not self._evict_reserved():
                 return False
-            # Check again after each eviction, because another accepting thread may take the freed
-            # slot first.
+            # If all RESERVED_SLOTS are taken, close one of their connections. Loop, because another
+            # accepting thread may take the freed place before we do.
             while len(self._reserved) >= reserved_connections.RESERVED_SLOTS:
                 if not self._evict_reserved():
                     return False
@@ -341,8 +355,9 @@ class TCPServer(LimitedTCPServer):
         return self._may_reuse_thread() or self._allows(1)
 
     def start_serving(self, request: socket.socket, client_address: object) -> None:
-        """Give a connection its thread. The thread stays asleep, unless opening the connection may
-        block.
+        """Assign a thread to a new connection, and set the connection up.
+
+        The new thread does the setup only if that may block. Otherwise it is left asleep.
         """
         assert isinstance(client_address, tuple)
         address = f"{client_address[0]}:{client_address[1]}"
@@ -371,8 +386,9 @@ class TCPServer(LimitedTCPServer):
         return self.service.certificates is not None and request.family != socket.AF_UNIX
 
     def _try_promote(self, request: object) -> bool:
-        """Turn a reserved connection into a regular one if a slot is free. Returns whether it is
-        regular.
+        """Make a connection that was admitted beyond ``--max-clients`` regular, if there is room.
+
+        Returns whether the connection is now a regular one.
         """
         with self._slot_freed:
             if (slot := self._reserved.get(request)) is None:
@@ -384,7 +400,11 @@ class TCPServer(LimitedTCPServer):
             return slot.is_promoted
 
     def close_request(self, request: object) -> None:
-        """Release a connection's slot, and offer it to the reserved connections, operators first."""
+        """Release a closed connection's place under ``--max-clients``.
+
+        If connections were admitted beyond that limit, one of them gets the place, preferably an
+        operator's.
+        """
         if not self._reserved:
             super().close_request(request)
             return
@@ -426,9 +446,10 @@ class TCPServer(LimitedTCPServer):
     # ---- Threads client-N ----
 
     def _open_when_ready(self, request: socket.socket, address: str, thread: ClientThread) -> None:
-        """Do the TLS handshake if there is one, then open the connection. This may block.
+        """Do the TLS handshake if there is one, then start serving the client. This may block.
 
-        A connection in a reserved slot is opened only if its client sends something in time.
+        A client that was admitted beyond ``--max-clients`` is refused unless it sends something
+        soon.
         """
         slot = self.slot_of(request)
         sock = request if slot.await_client() else None

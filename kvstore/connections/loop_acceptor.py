@@ -1,11 +1,15 @@
 """Accepts connections on the event loop, as long as that can't block.
 
-The thread of ``socketserver`` accepts one connection at a time, and trades the GIL with the event
-loop for each. The event loop can accept a whole burst, whose first requests then share a batch.
+``socketserver`` accepts on a thread of its own, which must take the GIL from the event loop for
+each connection. Accepting on the event loop is faster. The loop accepts a whole burst at once, and
+executes the first requests of those connections together.
 
-So the accepting thread lends the listening socket to the event loop while there are free slots, and
-client threads are idle or start in the background. It takes the socket back for anything that may
-block: starting a thread, evicting a client, or waiting for file descriptors.
+So the accepting thread lends the listening socket to the event loop, on two conditions. The
+connection limit must not be near. And each connection must get its thread without waiting, because
+one is idle or starts in the background.
+
+The accepting thread takes the socket back for anything that may block: starting a thread, evicting
+a client, or waiting for file descriptors.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ ACCEPTS_MAX: Final = 64  # The most connections that one iteration of the event 
 
 
 class LoopAcceptor:
-    """Lends one listening socket to the event loop."""
+    """Lets the event loop accept on a listening socket, in place of that socket's own thread."""
 
     def __init__(
         self,
@@ -43,29 +47,35 @@ class LoopAcceptor:
         self._is_stopped = False
 
     def lend(self) -> None:
-        """Let the event loop accept connections, and sleep until it can't do so without blocking.
+        """Let the event loop accept connections on this socket, while the calling thread sleeps.
 
-        Only the thread that otherwise accepts on this socket may call this.
+        Returns when the next accept might block, so that the caller has to do it. Only the thread
+        that otherwise accepts on this socket may call this.
         """
         self._returned.clear()
         if self._can_accept(0) and not self._is_stopped:
-            # ``is_peer`` gives the socket the same priority as the links to other nodes. As a side
-            # effect, the callback may be called when no connection is waiting.
+            # ``is_peer`` gives the socket the same priority as the links to other nodes. Under load
+            # the loop tries such sockets without asking epoll, so the callback may run when no
+            # connection is waiting.
             self._loop.register(self._fd, self._on_readable, is_peer=True)
             self._returned.wait()
             self._loop.unregister(self._fd)
 
     def stop(self) -> None:
-        """Give the socket back to the accepting thread for good. Any thread."""
+        """Stop the event loop from accepting for good, and wake the thread that waits in ``lend``.
+
+        Any thread may call this.
+        """
         self._is_stopped = True
         self._returned.set()
 
     def _on_readable(self) -> None:
         for accepted_count in range(ACCEPTS_MAX):
             if not self._can_accept(accepted_count):
-                # The event loop can't accept without blocking. Wake the accepting thread only if
-                # this call has accepted nothing yet. Otherwise the listen queue may be empty by
-                # now, and if it is not, the event loop calls this method again.
+                # Another accept might block, so it would be a job for the accepting thread. But if
+                # we have just accepted a connection, there may be no other one waiting. In that
+                # case don't wake the thread yet: if one is waiting, the event loop calls this
+                # method again.
                 if not accepted_count:
                     self._give_back()
                 return

@@ -2,12 +2,13 @@
 
 It reads the socket of each client whose thread is asleep, asks ``choose_route``
 (``kvstore/execution/routing.py``) how the next request is to run, and sends it that way. AUTH, and
-EXEC after WATCH, first wait for a barrier (``kvstore/service/barriers.py``), and are then routed
-again.
+EXEC after WATCH, first wait for this node to catch up with the log
+(``kvstore/service/barriers.py``). They are then routed again.
 
-Parsing happens before the fair queue can limit a client, so it has a limit of its own. One
-iteration spends at most a *quantum*, a few milliseconds, on parsing long inputs. Further long
-inputs are postponed in the order of their arrival, and short inputs go ahead of them.
+``FairQueue`` limits how much a client may execute, but sees a request only after it is parsed. So
+parsing needs a separate limit. One iteration of the event loop spends at most a few milliseconds on
+parsing long inputs. Further long inputs are postponed in the order of their arrival, and short
+inputs go ahead of them.
 
 Everything here runs on the thread ``raft-loop``, and must not block.
 """
@@ -35,7 +36,7 @@ from raft.transport.sockets import SocketReader
 
 
 class _Waiting(NamedTuple):
-    """A barrier that has been started, and the connections that wait for it."""
+    """A wait for this node to catch up with the log, and the connections that share it."""
 
     barrier: Barrier
     connections: list[ClientConnection]
@@ -57,42 +58,44 @@ class ClientReader:
         # requests. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
         # The connections whose next command must wait for this node to catch up with the log,
-        # collected during this iteration. Connections that need the same kind of wait (``Barrier``)
-        # share one.
+        # collected during this iteration of the event loop. They are grouped by the kind of wait
+        # (``Barrier``), and each group waits together.
         self._new_barriers: dict[Barrier, list[ClientConnection]] = {}
-        # The started barriers that have a timeout, oldest first.
+        # The running waits for this node to catch up with the log, oldest first. Only waits with a
+        # timeout are listed.
         self._timed_barriers: deque[_Waiting] = deque()
-        # The connections with a long input to parse, each with the estimated time for that.
+        # The connections whose input was too long to parse at once, each with its estimated parsing
+        # time in seconds.
         self._postponed: deque[tuple[ClientConnection, float]] = deque()
-        self._parsed_s = 0.0  # The estimated time spent on long inputs in this iteration.
+        # The estimated seconds spent on parsing long inputs in this iteration of the event loop.
+        self._parsed_s = 0.0
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
         self._loop.steps = self._order_steps()
-        # A step may have been scheduled before the event loop had this list, so make the loop
-        # check.
+        # Another thread may have scheduled one of these tasks before the line above installed them.
+        # Wake the event loop, so that it notices.
         self._loop.wake()
 
     def _order_steps(self) -> list[Step]:
-        """Return the store's steps in each iteration of the event loop, in the order in which they
-        run.
+        """Return the tasks that the server runs in each iteration of the event loop, in order.
 
         ``Driver.run_iteration`` runs them after it has read the sockets.
         """
         return [
-            # Serve blocked clients before the batch starts, because they have waited longer for an
-            # element.
+            # Serve clients that are blocked in BLPOP and the like before new requests, because the
+            # blocked clients have waited longer.
             self._service.blocked_clients.step,
-            # Continue pipelines and logins before the batch starts, so that their requests can join
-            # it.
+            # Continue waiting pipelines and logins now, so that their next requests are submitted
+            # together with this iteration's new requests.
             self._deferred_step,
             self._barrier_step,
             # Send what was published so far, and answer the publishers.
             self._feeds.step,
-            # Propose the clients' writes first. The entries that confirm the delivery of popped
-            # elements come right after, so that both are committed in one round.
+            # Propose the clients' writes. Then propose the log entries which record that popped
+            # elements were delivered, so that both are committed in one Raft round.
             self._batch.step,
             self._service.pop_acks.step,
-            # Serve new connections after the batch, because established connections go first.
+            # Work on TLS handshakes only now, because requests of established connections go first.
             self.handshakes.step,
             self.pacers.closes.step,
             # Wake the clients' threads last, because they compete with the event loop for the GIL.
@@ -117,25 +120,28 @@ class ClientReader:
     # ---- Thread raft-loop ----
 
     def try_charge_parsing(self, cost_s: float) -> bool:
-        """Whether this iteration still has time to parse an input of this cost. If so, charge the
-        cost.
+        """Whether the event loop may parse an input now, given its estimated time ``cost_s``.
+
+        Each iteration has a time budget for parsing long inputs. If the result is True, a long
+        input's cost is deducted from that budget.
         """
         if cost_s <= SHORT_S:
             return True
         if self._postponed or self._parsed_s >= self._service.fair_queue.quantum_s:
             return False
         self._parsed_s += cost_s
-        # Schedule ``_run_deferred``, which resets the parsing time for the next iteration.
+        # Schedule ``_run_deferred``, which sets ``_parsed_s`` back to 0 for the next iteration.
         self._deferred_step.schedule()
         return True
 
     def postpone(self, connection: ClientConnection, cost_s: float) -> None:
-        """Parse this connection's input in a later iteration, because this one has no time left."""
+        """Queue the connection's input, to be parsed in a later iteration of the event loop."""
         self._postponed.append((connection, cost_s))
 
     def _parse_postponed(self) -> None:
-        """Parse postponed inputs until this iteration's time for parsing is used up, then reset
-        that time.
+        """Parse the long inputs that earlier iterations put off, as far as the time budget allows.
+
+        Afterwards, renew the budget for the next iteration of the event loop.
         """
         while self._postponed and self._parsed_s < self._service.fair_queue.quantum_s:
             connection, cost_s = self._postponed.popleft()
@@ -172,8 +178,8 @@ class ClientReader:
         client = connection.client
         client.passed_barrier = passed_barrier
         try:
-            # After a failover, the client's thread decides whether the rest of the pipeline may
-            # still run.
+            # If the leader has changed since the pipeline arrived, this node may be the wrong one
+            # to run the rest of it. Leave that decision to the client's thread.
             is_same_leader = client.last_request.leader_changes == self._leader_changes
             may_run = is_same_leader and not client.is_closing
             if may_run and self._dispatch(connection, ()):
@@ -195,8 +201,9 @@ class ClientReader:
         Returns False if the client's thread must run the request.
         """
         batch = self._batch
-        # Schedule ``Batch.start`` even if this request does not join the batch. ``choose_route``
-        # caches admission checks in ``batch.shortcut``, and only ``start`` clears that cache.
+        # ``choose_route`` caches whether requests may skip the usual checks. That cache must not
+        # outlive this iteration, and only ``Batch.start`` clears it. So schedule ``Batch.start``,
+        # even if this request gives it nothing to submit.
         batch.step.schedule()
         route, request = choose_route(connection, received, batch.shortcut)
         if request is None:
@@ -219,7 +226,7 @@ class ClientReader:
             connection.transition("begin_batch")
             self._new_barriers.setdefault(needed.barrier, []).append(connection)
             self._barrier_step.schedule()
-            return True  # Continues in ``_advance_barriers``.
+            return True  # ``_advance_barriers`` starts the wait, and the commands run after it.
         if not replies:
             return False
         connection.transition("begin_batch")
@@ -233,10 +240,10 @@ class ClientReader:
     # ---- Barriers before a command ----
 
     def _advance_barriers(self) -> None:
-        """Start the requested waits for this node to catch up with the log, and end the overdue
-        ones.
+        """Start the waits that commands have requested, and end those that have timed out.
 
-        After a timeout, the waiting connections continue as if the node had caught up.
+        A *barrier* is a wait for this node to catch up with the log. After a timeout, the waiting
+        connections continue as if the node had caught up.
         """
         now_s, timed = self._service.clock.now_s(), self._timed_barriers
         while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
@@ -252,8 +259,8 @@ class ClientReader:
     def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
         """Resume the connections that waited for this node to catch up with the log.
 
-        If the wait has failed, each connection continues on its client's thread. This can be called
-        twice for one wait: when it times out, and when it completes. The second call does nothing.
+        If the wait has failed, each command is retried on its client's thread. A wait that times
+        out may still complete later, which calls this method a second time. That call does nothing.
         """
         due, waiting.connections[:] = waiting.connections[:], []
         for connection in due:

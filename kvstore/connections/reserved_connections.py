@@ -39,9 +39,9 @@ from raft.transport.tls import TlsSocket
 
 RESERVED_SLOTS: Final = 16
 SILENCE_S: Final = 1.0
-# Under a system limit on threads, the node keeps some threads in reserve. Operators' connections
-# beyond --max-clients must leave this fraction of the reserve free. HTTP health checks may use more
-# of it, so they still get a thread when operators no longer do.
+# If the system limits the number of threads, the node keeps some in reserve. Operators who connect
+# beyond --max-clients may use only a part of that reserve, and must leave this fraction unused.
+# HTTP health checks may go deeper into the reserve, so operators can't lock them out.
 TASK_RESERVE_SHARE: Final = 0.75
 
 # A command name without a subcommand allows all of its subcommands.
@@ -67,27 +67,32 @@ def is_administration(client: Client, argv: list[bytes]) -> bool:
 
 
 def _is_handshake_or_probe(argv: Argv) -> bool:
-    # With ONCE PROBE, a client asks whether its other connections to this node are still being
-    # served. A full node must answer that, because it has already accepted those connections.
+    # With ONCE PROBE, a client opens an extra connection to ask whether its other connections are
+    # still being served. Answer that even at --max-clients, because those other connections were
+    # admitted earlier.
     is_probe = [*argv[:2]] == [b"ONCE", b"PROBE"]
     return is_probe or Treatment.ALLOWED_WHEN_FULL in handshake_treatment(argv)
 
 
 class ReservedSlot(ConnectionSlot):
-    """The slot of a connection that came when the node was full. Any thread."""
+    """Tracks a connection that was admitted beyond ``--max-clients``. It is thread-safe."""
 
     def __init__(
         self, sock: socket.socket, service: Service, try_promote: Callable[[], bool]
     ) -> None:
-        """``try_promote`` returns whether the connection is a regular one now."""
+        """Track ``sock``, which was admitted beyond ``--max-clients``.
+
+        ``try_promote`` tries to give the connection a place within that limit, and returns whether
+        it has one.
+        """
         super().__init__(sock)
         self.try_promote = try_promote
         self.is_promoted = False
         self.is_operator = False  # The client has sent an administration command.
         self.used_s = service.clock.now_s()  # When the client connected, or sent its last command.
         self._service = service
-        # Guards setting the next three fields. It ensures that the error for too many clients is
-        # never sent while a command runs, in the middle of a reply, or during a TLS handshake.
+        # Hold this lock to set the next three fields. They keep another thread from sending "too
+        # many clients" at a bad moment: during a command, a reply or a TLS handshake.
         self._lock = threading.Lock()
         self.is_refused = False
         self._is_answering = False
@@ -99,9 +104,10 @@ class ReservedSlot(ConnectionSlot):
         return super().start_tls(context)
 
     def await_client(self) -> bool:
-        """Wait for the client's first bytes, or for the first ones after the TLS handshake.
+        """Wait until the client sends something, and return True.
 
-        A client that stays silent for SILENCE_S is refused, and the result is then False.
+        If the client stays silent for SILENCE_S, refuse it and return False. With TLS, this is
+        called both before and after the handshake.
         """
         self._is_in_handshake = False
         has_sent = isinstance(self.sock, TlsSocket) and self.sock.has_buffered
@@ -111,7 +117,7 @@ class ReservedSlot(ConnectionSlot):
 
     @contextmanager
     def answering(self) -> Iterator[bool]:
-        """Keep ``refuse`` from sending its error while one command is being answered.
+        """Keep other threads from sending "too many clients" while a command is being answered.
 
         The context's value is False if the client has already been refused.
         """
@@ -139,10 +145,12 @@ class ReservedSlot(ConnectionSlot):
 
 
 def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
-    """Return the key of the slot to evict: one that is closing anyway, or the least recently used.
+    """Choose which connection beyond ``--max-clients`` to close, and return its key in ``slots``.
 
-    Operators are spared, but only in up to half of the slots. Some libraries send INFO when they
-    connect, and so look like operators.
+    A connection that is closing anyway comes first, and otherwise the least recently used one.
+
+    Operators' connections are skipped, but at most half of all connections get that protection. The
+    reason is that some client libraries send INFO when they connect, and so look like operators.
     """
     by_use = sorted(slots, key=lambda key: (not slots[key].is_refused, slots[key].used_s))
     operators = [key for key in by_use if slots[key].is_operator and not slots[key].is_refused]
@@ -151,7 +159,10 @@ def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
 
 
 class ReservedConnection(ClientConnection):
-    """A connection in a ``ReservedSlot``. Until it is promoted, each of its commands is checked."""
+    """A connection beyond ``--max-clients``, which may run only setup and admin commands.
+
+    The restriction ends when a regular place becomes free for the connection.
+    """
 
     def __init__(
         self,
@@ -175,8 +186,10 @@ class ReservedConnection(ClientConnection):
         receiver: SocketReader,
         dispatch: Callable[[ClientConnection, Sequence[list[bytes]]], bool],
     ) -> bool:
-        """Read from the socket. Until the connection is promoted, all commands go to the client's
-        thread.
+        """Read from the socket.
+
+        While the connection is beyond ``--max-clients``, all commands go to the client's thread,
+        which checks whether they are allowed.
         """
         if self._may_run_on_loop:
             return super().read(receiver, dispatch)
@@ -213,8 +226,8 @@ class ReservedConnection(ClientConnection):
             self._slot.is_operator = True
             return True
         # PING is allowed only after an administration command has shown the client to be an
-        # operator. Otherwise an application's health check would succeed at a node that has no room
-        # for it.
+        # operator. Otherwise an application's health check would pass, although this node is at
+        # --max-clients and refuses the application's commands.
         is_operators_ping = self._slot.is_operator and item[0].upper() == b"PING"
         is_harmless = is_operators_ping or _is_handshake_or_probe(item)
         return is_harmless and not admission.is_paused(self.client, item)

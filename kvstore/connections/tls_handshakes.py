@@ -36,8 +36,9 @@ from raft.transport.tls import HELLO_BYTE, TlsSocket
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_S: Final = 10.0
-# The limits for work on TLS handshakes in one iteration of the event loop: the least and the most
-# time that it is allowed, and the most steps. A step processes the input of one handshake.
+# The time that one iteration of the event loop may spend on TLS handshakes varies between
+# TURN_S_MIN and TURN_S_MAX. An iteration also processes at most TURN_STEPS_MAX pieces of handshake
+# input.
 TURN_S_MIN: Final = 0.002
 TURN_S_MAX: Final = STEP_S_MAX / 2
 TURN_STEPS_MAX: Final = 64
@@ -126,8 +127,8 @@ class TlsHandshakes:
     def _take_turn(self) -> None:
         """Advance the handshakes that have input, for a limited time.
 
-        They get about as much time as the event loop has just spent on other work while they
-        waited, so they take up to half of its time. At least one handshake always advances.
+        Handshakes get up to half of the event loop's time. For example, if they have waited 5 ms
+        for other work, they now get about 5 ms. At least one handshake always advances.
         """
         now_s = self._clock.now_s()
         until_s = now_s + min(max(now_s - self._waiting_since_s, TURN_S_MIN), TURN_S_MAX)
@@ -165,8 +166,8 @@ class TlsHandshakes:
     def _advance(self, handshake: Handshake) -> Callable[[], None] | None:
         """Process the input of one handshake.
 
-        Returns the callback to call if the event loop is done with it, or None if more input is
-        needed.
+        Returns None if the handshake needs more input. Otherwise returns the callback for its
+        outcome, which the caller must call: ``on_done``, ``on_failed`` or ``on_blocking``.
         """
         sock = handshake.slot.sock
         try:

@@ -40,8 +40,8 @@ class UnixSocketListener(ExtraListener):
     def remove_file(self) -> None:
         """Remove the socket file, unless another process has replaced it.
 
-        The file is recognized by its inode number. Another file can reuse that number once the
-        socket is closed, so nothing is removed after that.
+        Call this before closing the socket, or it does nothing. We recognize our file by its inode
+        number, and after the close another file could have that number.
         """
         with suppress(OSError):
             if self.socket.fileno() >= 0 and os.path.samestat(self._path.lstat(), self._file):

@@ -48,7 +48,8 @@ def detach(settings: Settings) -> None:
     os.close(reading)
     os.close(writing)
     if not settings.redis.is_single_node:
-        # Don't block the script: this node may be waiting for nodes that the script starts next.
+        # Let the parent exit now. A shell script may be starting the nodes one after another, and
+        # this node can't serve until the next ones have started.
         _release_parent()
 
 

@@ -1,4 +1,4 @@
-"""The file ``last-flags``, in which a node records its settings for the manager's next start.
+"""The file ``last-flags``, from which the manager (``kv-cluster``) learns how to restart a node.
 
 The file is in the node's directory, and holds a command line: the flags of the last start, with
 environment variables turned into flags, and with absolute paths.
@@ -8,9 +8,10 @@ Rule 1: it holds no secret. A flag whose value may be secret is written as ``--n
 Rule 2: it omits the flags that the manager gives to all nodes, because ``cluster.json`` has them.
 The placeholder ``SHARED`` stands for them.
 
-Rule 3: a node *confirms* that the file is current by adding an empty line after the pid in the file
-``lock``. Versions up to 0.12.0 rewrite ``lock`` without that line at each start, so the line proves
-that no such version has run since. Unlike a modification time, it survives copying the directory.
+Rule 3: versions up to 0.12.0 don't update ``last-flags``, so the file is outdated if such a version
+has run since. To detect that, a node *confirms* the file by adding an empty line after the pid in
+the file ``lock``. An old version rewrites ``lock`` without that line. Unlike a modification time,
+the line survives copying the directory.
 
 The node writes the file on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """
@@ -38,14 +39,15 @@ SHARED: Final = f"@{RECORD_NAME}"
 DIRECTIVES: Final = "@redis.conf"
 # In this environment variable, the manager lists the names of the flags that all nodes share.
 SHARED_VARIABLE: Final = "_KV_SHARED_FLAGS"
-# These flags are not recorded. The directory's path implies the first two, and the others matter
-# only until a new node has entered a cluster.
+# These flags are not written to ``last-flags``. --node-id and --data-dir follow from the path of
+# the node's directory. The other flags matter only until a new node has entered a cluster.
 _NOT_REPEATED: Final = (
     *("--node-id", "--data-dir"),
     *("--primary", "--bootstrap-expect", "--join", "--restore-from"),
 )
 PORT_FLAGS: Final = ("--port", "--peer-port")
-# The file ``lock`` ends with this if the process that wrote it has also updated ``last-flags``.
+# A node appends an empty line to the file ``lock``, to show that it has brought ``last-flags`` up
+# to date. ``lock`` then ends with these bytes.
 _CONFIRMED: Final = b"\n\n"
 
 
@@ -62,7 +64,10 @@ def read_last_flags(directory: Path) -> list[str] | None:
 
 
 def is_confirmed(directory: Path) -> bool:
-    """Return whether the last process in this directory has marked ``last-flags`` as current."""
+    """Return whether ``last-flags`` was written by the node's most recent start.
+
+    It was not if an old version, which does not update that file, has run since.
+    """
     try:
         return (directory / "lock").read_bytes().endswith(_CONFIRMED)
     except OSError:
@@ -72,8 +77,9 @@ def is_confirmed(directory: Path) -> bool:
 def write_last_flags(settings: Settings) -> None:
     """Write the flags of this start to ``last-flags``. The caller must have locked the directory.
 
-    The file is written only for a directory on disk that is named after its node, because a manager
-    looks for no other.
+    ``kv-cluster`` reads the file to restart the node, and looks only in a directory that has the
+    node's name. So no file is written if the directory has another name, or if the node runs in
+    memory.
     """
     directory = settings.data_dir
     flags, path = _flags_to_repeat(settings), directory / FILE_NAME
@@ -98,9 +104,10 @@ def _confirm(directory: Path) -> None:
 
 
 def select_own_flags(flags: Iterable[str], shared_names: Iterable[str] = ()) -> list[str]:
-    """Return the flags that a manager has to repeat for this particular node.
+    """Return the flags that ``kv-cluster`` must remember in order to restart this one node.
 
-    That excludes the flags in ``shared_names``, the ports, and the flags in ``_NOT_REPEATED``.
+    That excludes the flags that all nodes get (``shared_names``), the ports, and the flags in
+    ``_NOT_REPEATED``.
     """
     left_out = {SHARED, *_NOT_REPEATED, *PORT_FLAGS, *shared_names}
     return [each for each in flags if flag_name(each) not in left_out]
@@ -111,8 +118,9 @@ def _flags_to_repeat(settings: Settings) -> list[str]:
         return [DIRECTIVES]
     shared = os.environ.get(SHARED_VARIABLE, "").split()
     flags = select_own_flags(settings.flags, shared)
-    # Take the ports from the settings instead of the flags, because they may come from a config
-    # file. The manager always passes ports as flags, which would silently override that file.
+    # Record the ports actually in use, even if they come from a config file and not from a flag.
+    # ``kv-cluster`` always passes ports as flags, which override that file. Without this record, it
+    # would restart the node on other ports.
     if SHARED_VARIABLE not in os.environ:
         flags.append(f"--port={settings.port}")
     if settings.peer_port != settings.port + PEER_PORT_OFFSET:

@@ -44,8 +44,8 @@ def describe_role(status: NodeStatus) -> str:
         return f"{name} is now the primary"
     if role is NodeRole.CANDIDATE:
         return f"{name} is now a candidate, and asks for votes to become the primary"
-    # A witness can be Raft's leader, but only until a node with data can take over. So it is never
-    # called the primary.
+    # A witness (a voter without data) can be Raft's leader briefly, until a node with data takes
+    # over. While a witness leads, report that no primary is known.
     primary = "no primary is known"
     if leader is not None and not leader.witness:
         primary = f"{leader.node_id} is the primary"

@@ -109,8 +109,9 @@ def check_restore_and_users(settings: Settings, identity: Identity) -> list[User
 def _file_users(settings: Settings, identity: Identity) -> list[User]:
     """Return the ACL users that --acl-file or a redis.conf defines.
 
-    Invalid users raise ConfigError only if this start may apply them: on a node that may create a
-    new cluster, or on a single node that is configured like a Redis.
+    An invalid user raises ConfigError only where the file decides who the users are. That is on a
+    node that may create a new cluster, and on a single node that is configured like a Redis.
+    Elsewhere the result is an empty list.
     """
     if settings.witness:
         return []
@@ -126,10 +127,13 @@ def _file_users(settings: Settings, identity: Identity) -> list[User]:
 
 
 def dry_run_settings(settings: Settings) -> Settings:
-    """Check the settings and the small files that they name, and log a start's warnings.
+    """Check the settings and the small files that they name, without starting the node.
 
-    Returns the settings that a start would use on this host. Raises the error that would abort the
-    start, or a ConfigError that lists the wrong settings which a running node would only report.
+    Logs the warnings that a real start would log, and returns the settings that it would use on
+    this host. Raises the error that would abort a real start.
+
+    This check is stricter than a real start, which only logs some mistakes, such as an unwritable
+    log file. Here those mistakes raise a ConfigError.
     """
     warnings = [
         *settings.redis.warnings,
@@ -172,9 +176,9 @@ def _refuse(mistakes: Iterable[str]) -> None:
 
 
 def _find_mistakes(settings: Settings) -> Iterator[str]:
-    """Yield a message for each wrong setting that a node would report but still start with.
+    """Yield a message for each mistake in the settings that does not stop a node from starting.
 
-    A check that passes may yield "".
+    The caller must skip empty strings, which mean that a check has passed.
     """
     for name, path in ("logfile", settings.log_file), ("pidfile", settings.pid_file):
         if path is not None and not _is_writable(path):

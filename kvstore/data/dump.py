@@ -251,7 +251,8 @@ def _cluster_level_for_restore(argv: Argv) -> int:
     """Return the cluster level (feature version) that this RESTORE needs, given its dump's type."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        # Type 0 is a string, which even members too old to support collections can restore.
+        # A dump of type 0 holds a string. Restoring it needs only USERS_LEVEL, which is lower than
+        # the levels that added collections.
         return USERS_LEVEL
     return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
 

@@ -83,8 +83,8 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 # the most bytes processed at once, so that other threads get the GIL
 _CHUNK_BYTES: Final = 64 * 1024
 _FIRST_SEARCH_BYTES: Final = 128  # BITPOS reads this much first, as it often finds its bit early
-# Scanning this many bytes counts as one element in the read budget, which limits how long a read
-# may hold the store lock.
+# A read may process only so many elements while it holds the store lock. For that limit, scanning
+# this many bytes counts as one element.
 _ELEMENT_BYTES: Final = 256
 
 
@@ -190,7 +190,7 @@ def parse_bitop(argv: Argv) -> bytes:
 def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
     """Combines values bit by bit (AND, OR, XOR or NOT), and stores the result in a key.
 
-    Shorter strings are followed by zeros. The reply is the length of the result.
+    Shorter strings are padded with zero bytes. The reply is the length of the result.
     """
     values = [find_string(keys, source) or b"" for source in sources]
     length = max(map(len, values))

@@ -361,7 +361,7 @@ def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
     parse_hexpire,
 )
 def hexpire(keys: Keyspace, key: bytes, parsed: ExpireFieldsOptions) -> Reply:
-    """Sets how long fields live. Returns for each 1, 0 if not changed, 2 if deleted, -2 if missing.
+    """Sets how long fields live. For each: 1 if set, 0 if not, 2 if deleted, -2 if missing.
 
     HPEXPIRE: Like HEXPIRE, in milliseconds.
     HEXPIREAT: Sets the Unix time when fields expire. Returns the same as HEXPIRE.
@@ -406,7 +406,7 @@ def _expire_field(
     parse_field_names,
 )
 def hpersist(keys: Keyspace, key: bytes, names: Argv) -> Reply:
-    """Removes the expiry of fields. Returns for each 1, -1 if it has none, -2 if missing."""
+    """Removes the expiry of fields. For each: 1 if removed, -1 if it had none, -2 if missing."""
     fields = _expiring_fields(keys, key)
     replies = [_persist_field(fields, name) for name in names]
     if _DONE in replies:

@@ -164,7 +164,7 @@ def _to_dense(registers: bytes) -> bytes:
 
 
 def _sum_bytes(data: bytes) -> int:
-    """Return the sum of the bytes, which must be below 65,521.
+    """Return the sum of the bytes. The result is correct only if that sum is below 65,521.
 
     This is fast because the low half of an Adler-32 checksum is that sum.
     """

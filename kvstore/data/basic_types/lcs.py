@@ -123,8 +123,9 @@ def backtrack_matches(one: bytes, another: bytes, rows: Sequence[int]) -> Iterat
         elif rows[i] >> (j - 1) & 1:
             i -= 1
         else:
-            # Rather than step back through ``another`` byte by byte, jump to the nearest position
-            # where it matches ``one[i - 1]``, or where this row's LCS length changes.
+            # ``j`` has to decrease, and doing that one by one would be slow. Jump back to the
+            # nearest ``j`` at which another branch of this loop applies: either the two bytes
+            # match, or the LCS length in row ``i`` of the table changes.
             grows_at = (rows[i] & (1 << j) - 1).bit_length()
             j = max(grows_at, another.rfind(one[i - 1], grows_at, j) + 1)
 

@@ -176,9 +176,10 @@ def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
 
 
 def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
-    """Open the set at each key, and skip duplicate keys.
+    """Open the set at each key. A key that is repeated after the first position is opened once.
 
-    The first key may appear a second time, because ``SDIFF a a`` must subtract the set from itself.
+    The first key is not part of that check, because ``SDIFF a a`` must subtract the set from
+    itself.
     """
     keys.report_expired(names)
     sets = [_open_set(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
@@ -187,10 +188,11 @@ def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
 
 
 def charge_inline_sets(keys: Keyspace, sets: Iterable[BlockMap]) -> None:
-    """Count the members of the small sets toward the limit on how much one read may do.
+    """Count the members of small sets toward the limit on how much one read may do.
 
-    Large sets are counted when they are read, but small ones are not. A command on very many small
-    sets could otherwise hold the store lock for too long.
+    A large set counts its members by itself as they are read. A small set does not, so the caller
+    must use this function. Otherwise a command on very many small sets could hold the store lock
+    for too long.
     """
     keys.blocks.charge_read(sum([len(members) for members in sets if members.is_inline]))
 

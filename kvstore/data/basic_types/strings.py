@@ -51,7 +51,7 @@ commands: Final = CommandGroup("string")
 # ---- Reading -----------------------------------------------------------------------------------
 
 CONDITIONS: Final = frozenset((b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"))
-# The conditions that are accepted only once all members support them (CONDITIONS_LEVEL).
+# The options of SET and DELEX that are refused until all members support them (CONDITIONS_LEVEL).
 NEW_CONDITIONS: Final = CONDITIONS - {b"IFEQ"}
 _DIGEST_CHARACTERS: Final = 16
 
@@ -102,9 +102,10 @@ def get(keys: Keyspace, key: bytes) -> Reply:
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
-    # Look up all keys first, even if the reply then turns out to be too large. When MGET is part of
-    # a transaction in the log, each lookup deletes its key if it has expired. Stopping early would
-    # leave different keys than nodes of other versions do.
+    # Look up all keys first, even if the reply then turns out to be too large. If MGET is part of a
+    # logged transaction, each lookup deletes its key if it has expired. Other versions look up all
+    # keys. If we stopped early, we would delete fewer keys than they do, and the nodes would
+    # diverge.
     values = keys.get_all(names)
     replies: list[Reply] = [*values]
     size_bytes = 0  # a key that is named twice counts twice
@@ -128,8 +129,8 @@ def strlen(keys: Keyspace, key: bytes) -> Reply:
     return len(find_string(keys, key) or b"")
 
 
-# How many hashed bytes, and how many copied bytes, count as one element in the read budget, which
-# limits how long a read may hold the store lock.
+# A read may process only so many elements while it holds the store lock. For that limit, hashing
+# _DIGESTED_BYTES bytes counts as one element, and so does copying _COPIED_BYTES bytes.
 _DIGESTED_BYTES: Final = 16
 _COPIED_BYTES: Final = 512
 
@@ -493,9 +494,9 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     if value is None:
         return 0
     is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
-    # For IFEQ on a collection, older members reply WRONGTYPE instead of Redis' error below. Replies
-    # are cached in the replicated state to answer retries, so they must be equal on all nodes. So
-    # Redis' error is used only once all members support it.
+    # For IFEQ on a key that is not a string, Redis replies "Key should be of string type". Older
+    # members reply WRONGTYPE. All nodes must give the same reply, because replies are cached in the
+    # replicated state for retries. So use Redis' error only once all members do.
     is_like_redis = keys.context.level >= REDIS_8_8_LEVEL
     if condition and not is_string and (is_like_redis or condition.name in NEW_CONDITIONS):
         raise BadRequestError("Key should be of string type if conditions are specified")

@@ -40,7 +40,7 @@ _SCRAMBLE_SECRET: Final = unpack("<8Q", _SECRET[128:])
 def xxh3_64(string: bytes | LongString) -> int:
     """The hash of ``string``. A MiB takes about 25 ms."""
     length = len(string)
-    data = string[:240]  # the branches for short inputs need no more than this
+    data = string[:240]  # only inputs of up to 240 bytes are hashed from ``data``
     if length <= 16:
         return _hash_short(data)
     total = length * _PRIMES_64[0]

@@ -1,9 +1,11 @@
 """A compact, lossy history of old key accesses, for LRU and LFU eviction.
 
-``kvstore/data/engine/lru_lfu_tracking.py`` takes about 80 bytes to track one key. If keys are
-small, its share of the memory limit is too little to track them all, so it drops its oldest data.
-That data moves here, into a hash table with one key per slot and 2 or 5 bytes per slot. If two keys
-collide, the slot keeps the one that was archived later (LRU) or has more accesses (LFU).
+The exact history (``kvstore/data/engine/lru_lfu_tracking.py``) takes about 80 bytes per key, and
+may use only a part of ``--max-memory``. With many small keys, that is not enough for all of them.
+
+The oldest entries then move here, into a hash table with one key per slot and 2 or 5 bytes per
+slot. If two keys collide, the slot keeps the one that was archived later (LRU) or has more accesses
+(LFU).
 """
 
 from __future__ import annotations

@@ -54,9 +54,9 @@ class AccessGeneration:
         self._shards[fingerprint % SHARDS].pop(fingerprint, None)
 
     def defragment(self) -> Iterator[Originals]:
-        """Reallocate the entries, one shard per step, to defragment memory.
+        """Defragment memory by replacing the dicts' keys with fresh copies, one dict at a time.
 
-        Each step yields the old objects, for the caller to free.
+        After each dict, yield the replaced key objects, which the caller frees.
         """
         for number, shard in enumerate(self._shards):
             before = shard.copy()

@@ -27,22 +27,28 @@ INLINE_BYTES_MAX: Final = 4096
 BLOCK_BYTES_MAX: Final = 1024
 # Two neighbouring blocks are merged if their combined size is at most this.
 MERGED_BYTES_MAX: Final = 512
-# Each block of a map has a *boundary*, the shortest prefix that separates its names from those of
-# the previous block. If names share a long prefix, boundaries are long too, and each is in memory
-# twice. So an oversized block is split only if it is BOUNDARY_RATIO_MIN times as long as the new
-# boundary would be, or if it exceeds LONG_BLOCK_BYTES_MAX.
+# Each block of a large hash or set has a *boundary*: the shortest prefix that separates its fields
+# from those of the previous block. A boundary is stored both in the block and in the index of
+# blocks.
+#
+# If fields share a long prefix, boundaries are long, and small blocks would waste memory. So a
+# block is split only if its size is at least BOUNDARY_RATIO_MIN times that of the new boundary. A
+# block above LONG_BLOCK_BYTES_MAX is always split.
 LONG_BLOCK_BYTES_MAX: Final = 16 * 1024
 BOUNDARY_RATIO_MIN: Final = 8
 
 # When elements are appended in order, a block is filled to this fraction of BLOCK_BYTES_MAX before
 # the next block begins.
 FILL_FACTOR: Final = 1.0
-# The blocks of a map are filled less, to leave space for names that are inserted later.
+# Hashes, sets and other maps use this lower fill factor instead of FILL_FACTOR. That leaves room in
+# each block for later inserts.
 MAP_FILL_FACTOR: Final = 0.75
 
-# A command that changes at most this many names of a map, or scores of a sorted set, changes them
-# one by one. A larger command rewrites each affected block once. The two methods split blocks at
-# different positions, so all nodes must choose the same method.
+# A command that changes at most FEW_NAMES_MAX fields or members, or FEW_SCORES_MAX scores, changes
+# them one by one. A larger command rewrites each affected block once.
+#
+# These limits must be the same on all nodes. The two methods split blocks at different positions,
+# and all nodes must have identical blocks.
 FEW_NAMES_MAX: Final = 4
 FEW_SCORES_MAX: Final = 20
 

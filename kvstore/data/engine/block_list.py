@@ -36,8 +36,8 @@ from kvstore.data.engine.collection import (
 # A list's blocks are ordered by a hexadecimal number. The first block gets the middle of the range,
 # because the list can grow at both ends.
 _FIRST_BOUNDARY: Final = b"8000000000000000"
-# Searching one block counts as this many elements in the read budget, which limits how long a read
-# may hold the store lock.
+# A read may process only so many elements while it holds the store lock. For that limit, searching
+# one block of a list counts as this many elements.
 _SEARCH_COST: Final = 5
 
 
@@ -194,8 +194,9 @@ class BlockList(BlockCollection):
             passed += counts[at]
             self._blocks.charge_read(_SEARCH_COST)
             block = self._block(at)
-            # ``mark in block`` quickly rules out most blocks. The other two tests exclude elements
-            # that merely begin with the value.
+            # Each element is stored after a separator byte, so ``mark in block`` finds any element
+            # that begins with the value. That quickly rules out most blocks. For an exact match,
+            # another separator or the end of the block must follow.
             if mark in block and (within in block or block.endswith(mark)):
                 self._blocks.charge_read(counts[at])
                 offsets = [

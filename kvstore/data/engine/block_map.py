@@ -3,13 +3,15 @@
 It maps *names*, such as a hash's fields or a set's members, to values. A small map is one byte
 string (it is *inline*), and a large map is split into blocks. An element is stored as the byte FF,
 the name, the byte FE, and the value. To keep those two bytes out of names and values, both are
-escaped (``kvstore/data/engine/collection.py``). This module also calls that *encoded*.
+escaped (``kvstore/data/engine/collection.py``). In this module, *encoded* means the same as
+escaped.
 
 Each block covers a range of names, but the elements within a block are not sorted. The *rank* of a
 name is its index in the byte order of all names.
 
-``names`` and ``flat_items`` return the elements in storage order, which for an inline map is
-insertion order. The methods that take ranks or ranges use byte order.
+The methods ``names`` and ``flat_items`` return the elements in the order in which they are stored.
+For an inline map, that is the order of insertion. The methods that take ranks or ranges sort the
+names by their bytes.
 """
 
 from __future__ import annotations
@@ -42,12 +44,13 @@ from kvstore.data.engine.collection import (
 from kvstore.protocol.replies import concatenated
 
 VALUE_MARK: Final = b"\xfe"
-# Finding the block for one rank takes as long as adding up the element counts of this many blocks.
-# For many ranks it is therefore faster to add up all counts once, and bisect the sums.
+# There are two ways to find the block that holds the n-th element. One is to search separately for
+# each n. The other is to build the running totals of all blocks once, and bisect them. One separate
+# search costs as much as building the totals for this many blocks.
 _FIND_COST: Final = 300
 _FIRST_SLICE_NAMES: Final = 64
-# One call of ``rank`` counts as this many elements in the read budget, which limits how long a read
-# may hold the store lock.
+# A read may process only so many elements while it holds the store lock. For that limit, one call
+# of ``rank`` counts as this many elements.
 _RANK_COST: Final = 50
 # One HSCAN, SSCAN or ZSCAN stops after reading this many bytes, however high its COUNT is.
 _SCANNED_BYTES_MAX: Final = 256 * 1024
@@ -61,8 +64,8 @@ class BlockMap(BlockCollection):
     """An ordered map of bytes to bytes. A lookup's cost hardly depends on the size."""
 
     _fill_factor = MAP_FILL_FACTOR
-    # A cache of (first block, that block's names from highest to lowest). It speeds up priority
-    # queues: each ZPOPMIN removes the lowest name, and would otherwise sort the block again.
+    # ZPOPMIN needs the smallest entry, and would have to sort the map's first block each time. This
+    # caches the result of that sort, as (the block, its entries' names in descending order).
     _head: tuple[bytes, list[bytes]] | None = None
 
     def __contains__(self, name: bytes) -> bool:
@@ -77,7 +80,7 @@ class BlockMap(BlockCollection):
         return unescape(value) if ESCAPE in value else value
 
     def put(self, name: bytes, value: bytes = b"") -> bool:
-        """Set the value of a name; returns whether the name is new."""
+        """Set ``name`` (a field or member) to ``value``. Returns whether ``name`` is new."""
         return self.exchange(name, value) is None
 
     def exchange(self, name: bytes, value: bytes) -> bytes | None:
@@ -95,7 +98,7 @@ class BlockMap(BlockCollection):
         return unescape(old_value) if ESCAPE in old_value else old_value
 
     def add(self, name: bytes, value: bytes = b"") -> None:
-        """Add a name that must not exist yet. Faster than ``put``, which searches for it first."""
+        """Add a field or member that must not exist yet. Faster than ``put``, which checks."""
         at, block, mark = self._locate(name)
         self._write(at, block + (mark + escape(value) if value else mark), 1)
 
@@ -149,7 +152,7 @@ class BlockMap(BlockCollection):
         return len(values) - len(self._put_encoded(escape_all([*values]), values.values()))
 
     def remove_all(self, names: Sequence[bytes]) -> int:
-        """Remove the names; returns how many existed."""
+        """Remove these fields or members, and return how many of them existed."""
         if len(names) <= FEW_NAMES_MAX:
             count = 0
             for name in names:
@@ -167,9 +170,9 @@ class BlockMap(BlockCollection):
             if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
                 self.part = encode_block(b"", elements)
                 return
-        # Sort the raw names, which gives the same order as sorting the escaped ones. Then replace
-        # them with their encoded elements in small batches, to avoid a second copy of the whole
-        # list.
+        # Sort the names before escaping them, which gives the same order. Then overwrite each name
+        # in the list with its stored form (name and value). Do that in small slices, so that there
+        # is never a second copy of the whole list.
         elements = sorted(raw)
         for start in range(0, len(elements), _FILL_SLICE):
             part = slice(start, start + _FILL_SLICE)
@@ -222,7 +225,7 @@ class BlockMap(BlockCollection):
         return [unescape(value) if value and ESCAPE in value else value for value in values]
 
     def pop_all(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Remove the names; returns the values of those that existed."""
+        """Remove these fields or members, and return the values of those that existed."""
         names = [*dict.fromkeys(names)]
         if len(names) <= FEW_NAMES_MAX:
             return {name: value for name in names if (value := self.pop(name)) is not None}
@@ -230,9 +233,10 @@ class BlockMap(BlockCollection):
         return _unescape_found(self._pop_encoded(encoded), names, encoded)
 
     def remove_existing(self, names: Sequence[bytes]) -> None:
-        """Remove distinct names that are all known to exist.
+        """Remove fields or members that are known to exist. ``names`` must have no duplicates.
 
-        This is faster than ``remove_all``, because a block that loses all its names is not parsed.
+        This is faster than ``remove_all``, because a block that becomes empty is dropped without
+        being parsed.
         """
         if len(names) <= FEW_NAMES_MAX:
             self.remove_all(names)
@@ -341,7 +345,8 @@ class BlockMap(BlockCollection):
             if len(indexes) == 1:  # only one element is needed, so stop parsing after it
                 block, index = self._block(at), 1 + indexes[0]
                 found.append(block.split(ELEMENT_MARK, index + 1)[index])
-                # Names are unique, so this can only match the chosen element.
+                # No two elements have the same name, so ``replace`` removes exactly the element
+                # that was just picked.
                 block = block.replace(ELEMENT_MARK + found[-1], b"", 1)
                 written[at] = block, self._count(at) - 1
                 continue
@@ -392,9 +397,10 @@ class BlockMap(BlockCollection):
         return chain.from_iterable(flat[::2] for flat in self.flat_items_by_block())
 
     def block_names(self) -> Iterable[tuple[bytes, int]]:
-        """Return (escaped name at which the block begins, element count) for each block.
+        """For each block of the map, return (lower bound of its keys, number of elements).
 
-        A small map that has no blocks counts as one block, with the name of its first element.
+        The bound is in escaped form. A small map that has no blocks counts as one block, with the
+        key of its first element as the bound.
         """
         if self._directory is not None:
             return zip(self._directory.boundaries, self._directory.counts, strict=True)
@@ -485,8 +491,9 @@ class BlockMap(BlockCollection):
         assert self._directory is not None
         flat: list[bytes] = []
         size_bytes = 0
-        # Visit the blocks from oldest to newest. Between two steps of a scan, a split or merge may
-        # move elements, but only into a newer block. So no element can move behind the cursor.
+        # Visit the blocks in the order of their creation. Between two calls of a scan, a split or
+        # merge may move elements, but always into a block that was created later. An unvisited
+        # element therefore never moves into a block that the scan has passed.
         keys = self._directory.by_age
         at = bisect_left(keys, position, key=block_number_of)
         while at < len(keys) and len(flat) < 2 * count and size_bytes < _SCANNED_BYTES_MAX:
@@ -531,18 +538,18 @@ class BlockMap(BlockCollection):
         directory = self._directory
         assert directory is not None
         elements, bytes_max = self._sorted_elements(block), BLOCK_BYTES_MAX * self._fill_factor
-        # Split the block into parts of equal size, rather than into full parts and a small
-        # remainder. A small block in the middle of the map would stay small, whereas the map's last
-        # block is filled by appends.
+        # Split a block in the middle of the map into parts of equal size. Full parts would leave a
+        # small remainder, which would probably stay small. For the map's last block a small
+        # remainder is fine, because appends will fill it.
         if at < len(directory.keys) - 1:
             parts = -(-len(block) // bytes_max)
             bytes_max = min(len(block) / parts + len(block) / len(elements), BLOCK_BYTES_MAX)
         groups = [*group_by_size(elements, bytes_max)]
         _, *firsts = self._initial_boundaries(groups)
         if firsts and firsts[0] <= directory.boundaries[at]:
-            # The map's first block can hold names below its boundary (its nominal lowest name), so
-            # a new block's boundary may be lower still. Boundaries must ascend, so reset the first
-            # one.
+            # Each block has a lower bound for its keys, and the bounds must ascend. But the map's
+            # first block also takes keys below its bound, so a block split off from it may get a
+            # lower bound than it has. Fix that by lowering the first block's bound to b"".
             directory.boundaries[at] = b""
         return encode_blocks((directory.boundaries[at], *firsts), groups)
 
@@ -604,26 +611,34 @@ def _pairs_in_order(block: bytes) -> list[Pair]:
     return sorted(zip(flat[::2], flat[1::2], strict=True), key=_FIRST)
 
 
-# Up to this many names are looked up in a block by a substring search for each. For more names it
-# is faster to parse the block into a dict. The searches use ``rpartition``, which compares the
-# pattern's first byte first. That is twice as fast as ``partition`` if names share a prefix.
+# To find up to this many fields in a block, do one substring search per field. For more fields, it
+# is faster to parse the whole block into a dict.
+#
+# The searches use ``rpartition``, because it compares the pattern's first byte first. If fields
+# share a prefix, that is twice as fast as ``partition``.
 _LINEAR_SEARCH_MAX: Final = 8
 
 
 def _pairs_of(block: bytes, names: Sequence[bytes]) -> Iterator[Pair]:
-    """Look up escaped names in a block, and return their (name, value) pairs, unescaped."""
+    """Look up the fields ``names`` in ``block``, and return their (field, value) pairs.
+
+    ``names`` must be escaped, as in the block. The results are unescaped.
+    """
     found: dict[bytes, bytes] = {}
     _get_from_block(block, names, found)
     return ((unescape(name), unescape(value)) for name, value in found.items())
 
 
 def _parse_block_to_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
-    """Parse a block into (the sort key at its start, a dict of its escaped names and values)."""
+    """Parse a block into (its header, a dict of its fields and values, still escaped).
+
+    The header is the lower bound by which blocks are ordered.
+    """
     if block.count(VALUE_MARK) == block.count(ELEMENT_MARK):
         first, *flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
         return first, dict(zip(flat[::2], flat[1::2], strict=True))
-    # Some values contain VALUE_MARK, as stream entries do. So split each element only at its first
-    # VALUE_MARK.
+    # VALUE_MARK separates a field from its value, but some values contain that byte too, as stream
+    # entries do. So split each element only at its first VALUE_MARK.
     first, *elements = block.split(ELEMENT_MARK)
     return first, dict([element.split(VALUE_MARK, 1) for element in elements])
 
@@ -641,7 +656,7 @@ def _get_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 
 
 def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -> bytes:
-    """Return the block without these names. Each removed name and value is added to ``found``."""
+    """Return ``block`` without the fields ``names``. The removed pairs are added to ``found``."""
     if len(names) > _LINEAR_SEARCH_MAX:
         first, values = _parse_block_to_dict(block)
         if values.keys() == {*names}:
@@ -658,9 +673,10 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 
 
 def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
-    """Return the block without these names, all of which must be in it.
+    """Return ``block`` without the fields ``names``, all of which must be in it.
 
-    This does not work for stream entries, or for any other values that contain VALUE_MARK.
+    No value in the block may contain the separator byte VALUE_MARK. So don't use this for streams,
+    whose entries contain that byte.
     """
     if len(names) <= _LINEAR_SEARCH_MAX:
         return _pop_from_block(block, names, {})
@@ -695,7 +711,10 @@ def _upsert_in_block(
 def _unescape_found(
     found: dict[bytes, bytes], names: Sequence[bytes], encoded: Sequence[bytes]
 ) -> dict[bytes, bytes]:
-    """Return ``found`` with its names and values unescaped. ``encoded`` is ``names``, escaped."""
+    """Unescape the keys and values of ``found``, the result of looking up ``names``.
+
+    ``encoded`` has the escaped form of each of ``names``, in the same order.
+    """
     if encoded is not names:
         found = {
             name: found[code] for name, code in zip(names, encoded, strict=True) if code in found
@@ -727,7 +746,7 @@ def _cached_sorted_names(block: bytes) -> Sequence[bytes]:
 
 
 def _names(block: bytes) -> list[bytes]:
-    """The encoded names of a block, in storage order."""
+    """Return the fields or members in a block, still escaped, in the order they are stored."""
     flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
     if len(flat) == 1 + 2 * block.count(ELEMENT_MARK):
         return flat[1::2]

@@ -35,7 +35,8 @@ class LongString:
         self._pointer = pointer
         self._size = string_length(pointer)
         self._changed: dict[int, bytes] = {}
-        self._saved: dict[int, bytes] = {}  # a cache of the stored chunks, by number
+        # Caches the pieces of the string that were read from ``blocks``, by their position.
+        self._saved: dict[int, bytes] = {}
 
     def __len__(self) -> int:
         return self._size

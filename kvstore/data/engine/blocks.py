@@ -8,9 +8,10 @@ that id. In memory each value's blocks have their own dict, so deleting a value 
 Rule 1: blocks are immutable. So a save or a reply that is in progress can keep using a block that a
 write has replaced.
 
-Rule 2: all nodes must put the same elements into the same block. So that choice may depend only on
-the blocks as they are saved, and not on anything that a restart loses. For that reason a
-collection's block begins with its *boundary*: the lowest name that belongs in it.
+Rule 2: all nodes must have identical blocks, even if some have restarted. So the choice of a block
+for a new element may depend only on data that is saved. That choice uses each block's *boundary*,
+the lowest name that belongs in the block. The boundary is therefore stored at the start of the
+block, where it survives a restart.
 
 ``kvstore/data/engine/block_map.py`` and ``kvstore/data/engine/block_list.py`` define the contents
 of a block. The caller holds the store lock.
@@ -61,19 +62,20 @@ _STRING_POINTER: Final = struct.Struct(">cQQ")  # first byte, value id, string l
 _BLOCK_KEY: Final = struct.Struct(">QQ")
 _CHUNK_KEY: Final = struct.Struct(">QI")
 _ID_BYTES: Final = 8
-_LAST_ID: Final = b""  # the key of the row that stores the last allocated id
+_LAST_ID: Final = b""  # The last value id that was allocated is saved like a block, under this key.
 # Blocks are saved in the same row format as keys, which includes a version. This is a filler for
 # it.
 _VERSION: Final = 1
-NO_LIMIT: Final = inf  # the value of ``Blocks.read_budget`` that lets a command read any amount
-# Deleting one key from ``BlockDirectory.by_age`` takes as long as copying this many of its keys. So
-# to delete many keys it is faster to rebuild the list.
+# A value for ``Blocks.read_budget``: the command may read any number of elements.
+NO_LIMIT: Final = inf
+# Deleting one item from the list ``BlockDirectory.by_age`` costs as much as copying this many
+# items. This ratio decides when rebuilding the list is faster than deleting items one by one.
 _DELETION_COST: Final = 50
 # A deleted collection with at least this many blocks is freed in the background. A smaller one is
 # freed at once, which takes under a millisecond.
 _LAZY_BLOCKS_MIN: Final = 1000
 _RECENT_HASHES_MAX: Final = 500
-_MOVED_BLOCKS: Final = 200  # blocks per step of defragmentation
+_MOVED_BLOCKS: Final = 200  # how many blocks the defragmenter reallocates at a time
 
 
 # A block's directory entry: (the sort key at which the block begins, its key, its element count).
@@ -118,11 +120,11 @@ class ValueBlocks:
         return copy
 
     def move_blocks(self, start: int, stop: int) -> Originals:
-        """Reallocate a string's block keys and its last block, to defragment memory.
+        """Defragment a long string, and return the old objects for the caller to free.
 
-        Return the old objects, for the caller to free. All other blocks of a string are full, and
-        so too large to cause fragmentation. That leaves so little work that the call with ``start``
-        0 does it all, and later calls do nothing.
+        Only small objects cause fragmentation, so only the dict's keys and the string's last block
+        are reallocated. That is so little work that it is not spread over several calls: it is all
+        done when ``start`` is 0.
         """
         if start:
             return ()
@@ -198,8 +200,8 @@ class BlockDirectory(ValueBlocks):
     def update_block(self, key: bytes, info: BlockInfo | None, old_boundary: bytes) -> None:
         """Insert or update the directory entry of a block, or remove it if ``info`` is None.
 
-        ``old_boundary`` is the sort key at which the block began so far. It only speeds up finding
-        the existing entry. If it is wrong, all entries are searched.
+        Entries are sorted by their block's lower bound. ``old_boundary`` is that bound before this
+        change, and only speeds up finding the entry. If it is wrong, all entries are searched.
         """
         if info is not None:
             at = self.block_index(info[0])
@@ -209,8 +211,9 @@ class BlockDirectory(ValueBlocks):
         age = count_up_to(self.by_age, key)
         if age and self.by_age[age - 1] == key:
             at = self.block_index(old_boundary)
-            # When two blocks were merged, their entries are updated by separate calls. In between,
-            # both may have the same sort key, so look at the preceding entries too.
+            # Two entries can briefly have the same lower bound, because a merge of two blocks takes
+            # two calls of this method. The search finds the last of them, so step back until the
+            # key matches.
             while at and self.keys[at] != key and self.boundaries[at - 1] == old_boundary:
                 at -= 1
             if self.keys[at] != key:
@@ -220,10 +223,10 @@ class BlockDirectory(ValueBlocks):
             self.insert_all([(count_up_to(self.boundaries, info[0]), info)])
 
     def insert_all(self, infos: Sequence[tuple[int, BlockInfo]]) -> None:
-        """Insert directory entries for new blocks, each given as (index to insert at, entry).
+        """Add new blocks to this index of a value's blocks. Each is given as (position, entry).
 
-        The indexes must ascend, and refer to the directory as it was before the call. The blocks'
-        keys must have been allocated consecutively.
+        The positions must ascend, and refer to the index as it was before the call. The new blocks
+        must have been numbered in one run, with no other block in between.
         """
         new_keys: list[bytes] = []
         for index, neighbours in groupby(infos, itemgetter(0)):
@@ -286,10 +289,11 @@ REPLY_CHUNK_MAX: Final = 1000
 SORT_CHUNK_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
 # If less than 1/_HEAP_SHARE of the sorted items are wanted, a heap is faster than a full sort.
 _HEAP_SHARE: Final = 50
-# The read budget limits how long a read may hold the store lock, and is counted in elements.
-# Looking up one element by name counts as this many, because it is slower than reading a range.
+# A read may process only so many elements while it holds the store lock. For that limit, looking up
+# a single element counts as this many, because it is slower per element than reading a range.
 SINGLE_READ_COST: Final = 10
-# Decoding this many bytes of an oversized block counts as one element in the read budget.
+# A read may process only so many elements while it holds the store lock. If a block is larger than
+# BLOCK_BYTES_MAX, every this many bytes of it count as one more element.
 _DECODED_BYTES: Final = 256
 
 
@@ -303,8 +307,9 @@ class LongReadError(Exception):
 class Blocks:
     """Stores the blocks into which large values are split, for all databases of a store."""
 
-    # True if this object holds only the blocks that were fetched or copied on demand. That is so in
-    # the process that runs scripts, and in the trial run that checks a write's memory use.
+    # True if this object has only some of the large values, each copied on first use. That is so in
+    # the process that runs scripts, and in a dry run that checks how much memory a write would
+    # need.
     is_partial = False
 
     def __init__(self, number: int) -> None:
@@ -316,15 +321,18 @@ class Blocks:
         # lock. When it runs out, the command is aborted with LongReadError.
         self.read_budget = NO_LIMIT
         self.memory_guard = MemoryGuard()  # limits the memory that a command may allocate
-        # Frees large deleted values in steps. A node replaces this default with its own instance.
+        # Frees large deleted values a little at a time. A node replaces this object with its own
+        # ``LazyFree``.
         self.lazy_free = LazyFree()
-        # A reply with more elements than this is built and sent in pieces (``ChunkedList``). Only a
-        # snapshot lowers this limit: the live data could change while the pieces are sent.
+        # A reply with more elements than this is built and sent in pieces (``ChunkedList``). That
+        # is safe only on a snapshot, because live data could change between two pieces. So by
+        # default there is no limit.
         self.reply_chunk_max = _ALL
-        # The collections that ``Keyspace.open`` has decoded recently, by key name. This cache is
-        # cleared whenever a collection is first split into blocks, or its blocks are deleted. The
-        # cached collections refer back to this object, so clear the cache before discarding this
-        # object. Otherwise only the garbage collector can free it.
+        # A cache of the collections that ``Keyspace.open`` has decoded recently, by key name. It is
+        # cleared whenever any collection grows large enough for blocks, or has its blocks deleted.
+        #
+        # The cached collections refer back to this object. Clear the cache before discarding this
+        # object, or only the garbage collector can free it.
         self.open_keys: dict[bytes, OpenKey] = {}
         # A key whose name is longer than this is not cached in ``open_keys``. -1 disables the
         # cache.
@@ -332,8 +340,9 @@ class Blocks:
         # The hashes of recently written blocks, by block key. Overwriting a block subtracts its old
         # hash from the total, and this cache saves computing that hash again.
         self._recent_hashes: dict[bytes, int] = {}
-        # The blocks of each value, by value id. No value has the id 0: that entry holds a single
-        # pseudo-block, which stores the last allocated id so that it is saved with the blocks.
+        # The pieces (*blocks*) of each large value, by value id. The id 0 is special. Its only
+        # block stores the last allocated id, so that this counter is saved to disk like any other
+        # block.
         self._rows: dict[int, ValueBlocks] = {0: ValueBlocks(0)}
 
     def __iter__(self) -> Iterator[bytes]:
@@ -360,15 +369,16 @@ class Blocks:
         return block
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
-        """Add or replace one block, and update the hash and the memory count.
+        """Add or replace one block of a large value. ``rows`` has all blocks of that value.
 
-        ``rows`` holds the blocks of the value that the block belongs to.
+        This also updates the memory count, and the checksum over all blocks (``hash``).
         """
         old, recent = rows.blocks.get(key), self._recent_hashes
         if self.dirty.touch(key) and old is not None:
             self.dirty.count_dirty(BLOCK_OVERHEAD_BYTES + len(old))
         if old is None:
-            recent.pop(key, None)  # a deleted block with the same key may have left its hash here
+            # ``recent`` may still have the CRC of a deleted block that had the same key.
+            recent.pop(key, None)
             change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
         else:
             old_hash, size_bytes = recent.get(key), len(block) - len(old)
@@ -412,7 +422,10 @@ class Blocks:
     # ---- Values of any type ----
 
     def drop(self, part: bytes) -> None:
-        """Delete the blocks that ``part`` points to. Do nothing if it is not a pointer."""
+        """Delete the blocks of a large value. ``part`` is the pointer that its key stores.
+
+        Does nothing if ``part`` is a small value itself, and not a pointer.
+        """
         if not is_pointer(part):
             return
         rows = self._rows_of(part)
@@ -436,9 +449,10 @@ class Blocks:
         self.dirty.mark_new_rows_dirty(counter.blocks)
 
     def copy(self, part: bytes) -> bytes:
-        """Copy the blocks that ``part`` points to, and return a pointer to the copy.
+        """Copy a large value, and return a pointer to the copy.
 
-        If ``part`` holds a small value directly rather than a pointer, return it as it is.
+        ``part`` is what the value's key stores. If that is a small value itself, and not a pointer,
+        it is returned unchanged.
         """
         if part.startswith(_STRING):
             return self.new_chunked_string([*self.string_chunks(part)])
@@ -457,10 +471,11 @@ class Blocks:
         return _COLLECTION_POINTER.pack(_COLLECTION, number)
 
     def charge_read(self, count: int) -> None:
-        """Add ``count`` elements to what this command has read under the store lock.
+        """Count ``count`` more elements as read by the running command.
 
-        Raises LongReadError if that is too much. An element that is looked up individually
-        should be counted as SINGLE_READ_COST elements.
+        Raises LongReadError if the command exceeds ``read_budget``, which limits how long it holds
+        the store lock. An element that is looked up on its own should count as SINGLE_READ_COST
+        elements.
         """
         self.read_budget -= count
         if self.read_budget < 0:
@@ -513,8 +528,8 @@ class Blocks:
     def build_reply(self, parts: Iterator[Reply]) -> Reply:
         """Return a list reply, given an iterator over its pieces.
 
-        On a snapshot, the pieces are produced one by one while the reply is sent. Otherwise there
-        is only one piece, which is the whole reply.
+        If this object is a snapshot, its data can't change, so each piece is built only when it is
+        sent. Otherwise ``parts`` yields a single piece, which is the whole reply.
         """
         return next(parts) if self.reply_chunk_max == _ALL else ChunkedList(parts)
 
@@ -525,26 +540,26 @@ class Blocks:
         """
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
-        # Disable the cache of decoded collections. Its entries would refer back to the snapshot,
-        # and that cycle would keep the snapshot alive until the garbage collector runs.
+        # A limit of -1 keeps ``copy`` from caching decoded collections. They would refer back to
+        # ``copy``, and that cycle would keep it in memory until the garbage collector runs.
         copy.open_name_bytes_max = -1
         copy.add_copies(self, parts)
         return copy
 
     def add_copies(self, source: Blocks, parts: Iterable[bytes]) -> None:
-        """Add the blocks of ``source`` that the pointers in ``parts`` refer to.
+        """Copy large values from ``source`` into this object. ``parts`` has the pointers to them.
 
-        The immutable blocks are shared with ``source``. ``memory_bytes`` does not change.
+        The copy is shallow, because blocks are immutable. ``memory_bytes`` does not change.
         """
         for part in filter(is_pointer, parts):
             rows = source._rows_of(part)
             self._rows[rows.id] = rows.copy()
 
     def overlay(self) -> Blocks:
-        """Return a scratch block store, for trying out how much memory writes would use.
+        """Return an empty ``Blocks`` for a dry run, which finds out how much memory writes need.
 
-        It starts with this store's ``memory_bytes``, but with no values. ``add_copies`` adds each
-        value when a command first needs it.
+        Its ``memory_bytes`` starts at this object's total, as if it held all values. ``add_copies``
+        adds each value only when a command first needs it.
         """
         overlay = Blocks(self.dirty.database)
         overlay.is_partial, overlay.open_name_bytes_max = True, -1
@@ -558,11 +573,11 @@ class Blocks:
         return copy
 
     def size_bytes(self, part: bytes) -> int:
-        """Return the memory of the blocks that ``part`` points to; 0 for an inline part."""
+        """Return the memory of the large value that ``part`` points to; 0 if it is no pointer."""
         return self._rows_of(part).memory_bytes if is_pointer(part) else 0
 
     def size_bytes_without(self, pointer: bytes, keys: Iterable[bytes]) -> int:
-        """Return the memory of the blocks that ``pointer`` refers to, except those in ``keys``.
+        """Return the memory of the large value at ``pointer``, not counting the blocks ``keys``.
 
         Return 0 if the value no longer exists.
         """
@@ -678,8 +693,8 @@ class Blocks:
         moved = rows.moved()
         self._rows[moved.id] = moved
         originals = moved.move_blocks(0, _MOVED_BLOCKS)
-        # The defragmenter keeps the returned ``rows`` alive for a while. Empty it, so that it does
-        # not keep the old copies of large blocks alive too.
+        # ``rows`` is returned to the defragmenter, which keeps it for a while. Drop its dict of
+        # blocks, so that the blocks that we have just replaced are not kept alive through it.
         rows.blocks = {}
         return (rows, *originals)
 
@@ -691,7 +706,10 @@ class Blocks:
         return self.dirty.begin_flush(partial(_row, self._rows, lost), self.memory_bytes, lost)
 
     def load(self, rows: Iterable[KeyRow]) -> None:
-        """Fill an empty table from saved rows. Raises ValueError if a row is not a valid block."""
+        """Load the blocks of all large values from disk into this object, which must be empty.
+
+        Each row holds one block. Raises ValueError if a row is invalid.
+        """
         found: dict[int, dict[bytes, bytes]] = {}
         for key, _, _, block in rows:
             if type(block) is not bytes:
@@ -717,10 +735,10 @@ class Blocks:
 def _row(
     values: Mapping[int, ValueBlocks], lost: Mapping[int, Mapping[bytes, bytes]], key: bytes
 ) -> KeyRow | None:
-    """Return the block with this key as a row to save, or None if there is no such block.
+    """Look up the block ``key``, and return it in the on-disk row format; None if it is missing.
 
-    A save writes the state as of its start. So also look in ``lost``, which has the blocks of the
-    values that were deleted since then.
+    A save writes the state as of its start, including values that were deleted since. ``lost`` has
+    the blocks of those values, so it is searched too.
     """
     number = value_id_of(key)
     block = (values[number].blocks if number in values else lost.get(number, {})).get(key)
@@ -728,7 +746,7 @@ def _row(
 
 
 def memory_bytes_of(blocks: Mapping[bytes, bytes], keys: Iterable[bytes]) -> int:
-    """Return the total memory of the blocks with these keys. Missing keys are ignored."""
+    """Return the memory of ``blocks[key]``, with overhead, summed over the ``keys`` that exist."""
     return sum(BLOCK_OVERHEAD_BYTES + len(blocks[key]) for key in keys if key in blocks)
 
 
@@ -752,7 +770,7 @@ def string_length(pointer: bytes) -> int:
 
 
 def pointer_with_length(pointer: bytes, length: int) -> bytes:
-    """Return a copy of a string's pointer with a new length."""
+    """Copy ``pointer``, which holds a long string's id and length, with a new length."""
     return _STRING_POINTER.pack(_STRING, _STRING_POINTER.unpack(pointer)[1], length)
 
 
@@ -765,7 +783,7 @@ def chunk_key(pointer: bytes, number: int) -> bytes:
 
 
 def boundary(block: bytes) -> bytes:
-    """Return a block's *boundary*: the bytes before its first element, by which blocks are ordered.
+    """Return a block's header, its *boundary*. A value's blocks are sorted by their boundaries.
 
     Raises ValueError if the block has no element.
     """

@@ -35,9 +35,10 @@ DECODED_BYTES_MAX: Final = 1 << 20
 # ``ExternalSort`` joins this many pairs into one byte string, a *page*. While it merges, it decodes
 # only one page of each sorted run at a time.
 _PAGE_PAIRS: Final = 64
-# A large set operation is split into at most this many ranges of members. With 16, one range takes
-# about half as much memory as Python objects as the whole result takes when stored. More ranges
-# would be slower, because small input sets are decoded again for each range.
+# A large SUNION or the like is computed in at most this many ranges of members, one at a time.
+# Members take much more memory as Python objects than when stored. With 16 ranges, the objects of
+# one range take about half as much as the whole stored result. More ranges would be slower, because
+# small input sets are decoded again for each range.
 _PARTITIONS_MAX: Final = 16
 _FIRST: Final = itemgetter(0)
 
@@ -45,7 +46,7 @@ _FIRST: Final = itemgetter(0)
 def is_large(keys: Keyspace, count: int, size_bytes: int) -> bool:
     """Return whether a result of this size should be built in batches, to save memory.
 
-    Always False until all members of the cluster support bulk loading.
+    Always False until all members can build results that way (BULK_LOAD_LEVEL).
     """
     is_known = keys.context.level >= BULK_LOAD_LEVEL
     return is_known and read_bytes(count, size_bytes) > DECODED_BYTES_MAX
@@ -79,7 +80,11 @@ def split_if_large(
 
 
 def require_to_load(keys: Keyspace, kept_bytes: int, temporary_bytes: int = 0) -> None:
-    """Like ``Keyspace.require_memory``, plus room for the two batches that a bulk load decodes."""
+    """Like ``Keyspace.require_memory``, for a large result that is built in batches.
+
+    It also requires room for two batches, which may be in memory as Python objects at the same
+    time.
+    """
     keys.require_memory(kept_bytes, temporary_bytes + 2 * DECODED_BYTES_MAX)
 
 
@@ -92,9 +97,11 @@ def partitions(
 ) -> Iterator[Sequence[BlockMap]]:
     """Split a union, intersection or difference into ranges of members, to bound its memory.
 
-    For each range, yield a list with one view of each of ``maps``, limited to that range.
-    ``decoded`` lists the maps whose members the caller will hold in memory. The ranges are chosen
-    to have equally many of those members. If there are only few, yield ``maps`` itself, once.
+    For each range, yield all of ``maps``, each restricted to the members in that range. If the
+    operation is small, yield ``maps`` once, unrestricted.
+
+    ``decoded`` are the maps whose members the caller will load as Python objects. Each range gets
+    about the same number of their members.
     """
     count, size_bytes = sum(map(len, decoded)), sum(each.size_bytes for each in decoded)
     if not is_large(keys, count, size_bytes):
@@ -118,7 +125,9 @@ class ExternalSort:
     """
 
     def __init__(self, *, is_reversed: bool = False) -> None:
-        self.packed_bytes = 0  # the size of the pairs that ``take`` has not yielded yet
+        # The size of the (name, value) pairs that were added, and that ``take`` has not yielded
+        # yet.
+        self.packed_bytes = 0
         self._count = 0
         self._is_reversed = is_reversed
         # The sorted runs that ``take`` merges. Each byte string holds up to _PAGE_PAIRS pairs.
@@ -145,9 +154,9 @@ class ExternalSort:
             self.packed_bytes += len(page)
 
     def add_values(self, values: Iterable[bytes]) -> None:
-        """Add a non-empty batch of values without sorting them.
+        """Add a non-empty batch of values that ``take`` will yield in the order of insertion.
 
-        All get the same empty name, so ``take`` yields them in the order in which they were added.
+        This works because the sort is stable, and all values get the same empty sort key.
         """
         self.add(zip(repeat(b""), values))
 

@@ -88,9 +88,14 @@ class BlockCollection:
     _fill_factor = FILL_FACTOR
 
     def __init__(self, blocks: Blocks, part: bytes = b"") -> None:
-        """``part`` is what the key stores: the elements, or a pointer to their blocks."""
-        # What the key has to store for this collection: the elements, a pointer to their blocks, or
-        # b"" if there are none. After a change, the caller must write it back to the key.
+        """Open a collection from ``part``, the bytes that are stored under its key.
+
+        For a small collection, those are the elements. For a large one, they are a pointer into
+        ``blocks``.
+        """
+        # The collection's stored form: its elements if it is small, a pointer if it is large, or
+        # b"" if it is empty. After changing the collection, the caller must store these bytes under
+        # the key again.
         self.part = part
         self._blocks = blocks
         # The index of the collection's blocks. It is None for a small collection, whose elements
@@ -98,7 +103,8 @@ class BlockCollection:
         self._directory: BlockDirectory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
-        self._inline_count: int | None = None  # None until the inline elements are counted
+        # Caches the length of a small collection. It is None until the elements are first counted.
+        self._inline_count: int | None = None
 
     def __len__(self) -> int:
         if self._directory is not None:
@@ -142,9 +148,9 @@ class BlockCollection:
             stop -= count - len(elements)
 
     def _delete_blocks(self, start: int, count: int) -> int:
-        """Remove whole blocks from block ``start`` on, but at most ``count`` elements.
+        """Remove consecutive blocks from index ``start``, while their elements fit in ``count``.
 
-        Return the number of elements removed.
+        Return the number of elements removed, which is at most ``count``.
         """
         directory = self._directory
         assert directory is not None
@@ -222,9 +228,9 @@ class BlockCollection:
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
         """Replace many blocks. ``written`` maps ascending block indexes to (block, element count).
 
-        One call must not both add and remove elements. Adding may split blocks, and removing may
-        delete or merge them, and a split would shift the indexes of the blocks to delete or merge.
-        For the same reason a block that lost elements is never split, however long it is.
+        One call must not both split blocks and delete or merge blocks, because a split shifts the
+        indexes of the later blocks. So the caller must either only add elements, or only remove
+        them. A block that has lost elements is never split here, even if it is oversized.
         """
         directory = self._directory
         if directory is None:
@@ -256,7 +262,8 @@ class BlockCollection:
         directory = self._directory
         assert directory is not None
         stop = len(indexes)
-        # Remove each run of adjacent blocks, from the end, so that the other indexes stay valid.
+        # Remove adjacent blocks in one call. Work backwards, because a removal shifts the indexes
+        # of all later blocks.
         while stop:
             start = stop - 1
             while start and indexes[start - 1] == indexes[start] - 1:
@@ -275,10 +282,10 @@ class BlockCollection:
         return block.split(ELEMENT_MARK)[1:]
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """Return the sort key for a new block that will be inserted at index ``at``.
+        """Return the *boundary* for a new block at index ``at``. Blocks are sorted by boundary.
 
-        ``after`` is the new block's first element. ``before`` is the element that precedes it in
-        the collection, or None if there is none.
+        The block will begin between the elements ``before`` and ``after``. ``before`` is None at
+        the start of the collection.
         """
         raise NotImplementedError
 
@@ -301,16 +308,18 @@ class BlockCollection:
         directory = self._directory
         assert directory is not None
         sizes = [*accumulate(map(len, elements))]
-        # Elements are usually appended in order. So when the last block is split, it stays full.
-        # Splitting it in the middle would leave every block half empty.
+        # Split a block in the middle, unless it is the last one. Elements are usually appended at
+        # the end, so halving the last block each time would leave all blocks half empty. Fill the
+        # last block instead, and move only the excess.
         is_last = at == len(directory.keys) - 1
         half = bisect_left(sizes, BLOCK_BYTES_MAX * self._fill_factor if is_last else sizes[-1] / 2)
         half = min(max(half, 1), len(elements) - 1)
         first = self._new_boundary(at + 1, elements[half - 1], elements[half])
         if not _is_worth_splitting(first, sizes[-1]):
             return
-        # A map's first block can hold names below its boundary (its nominal lowest name), so the
-        # new block's boundary may be lower still. Boundaries must ascend, so reset the first one.
+        # Each block has a lower bound for its keys, and the bounds must ascend. But a map's first
+        # block also takes keys below its bound, so a block split off from it may get a lower bound
+        # than it has. Fix that by lowering the first block's bound to b"".
         if first <= directory.boundaries[at]:
             directory.boundaries[at] = b""
         block = encode_block(directory.boundaries[at], elements[:half])
@@ -354,9 +363,10 @@ def encode_block(first: bytes, elements: Sequence[bytes]) -> bytes:
 
 
 def _is_worth_splitting(boundary: bytes, block_bytes: int) -> bool:
-    """Return whether splitting a block is worth the memory for the new block's sort key.
+    """Return whether a block of ``block_bytes`` should be split.
 
-    That key, ``boundary``, is long if the names in the block share a long prefix.
+    The new block would need a header, ``boundary``, which costs memory. That header is long if the
+    block's fields or members share a long prefix.
     """
     return len(boundary) * BOUNDARY_RATIO_MIN <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
 
@@ -366,8 +376,8 @@ def encode_blocks(
 ) -> tuple[list[bytes], list[int]]:
     """Encode each group of elements as a block. Return the blocks and their element counts.
 
-    ``boundaries`` has the sort key with which each block begins. If a key is so long that a
-    separate block would waste memory, its group is appended to the previous block.
+    ``boundaries`` has each block's header, by which blocks are sorted. A block with a very long
+    header would waste memory, so its elements are appended to the previous block instead.
     """
     blocks: list[bytes] = []
     counts: list[int] = []

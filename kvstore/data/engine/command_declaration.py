@@ -13,18 +13,19 @@ Everything else is derived from this: HELP, COMMAND, completion, ACL permissions
 follow, and after a colon its key flags: see ``CommandSpec`` for both.
 
 **The parser** is the optional third argument. It sees only the request's arguments. It runs once on
-each node: when the request arrives there, or else when its log entry is applied. The function must
-not modify the parser's result, which may be used again (``kvstore/protocol/command.py``). If the
-usage has ``EXAT`` or requires a ``unix-`` time, the result must have an attribute ``expiry``, which
-tells whether the request has an absolute expiry.
+each node. The node that receives the request runs it on arrival, and the other nodes run it when
+they apply the log entry. The function must not modify the parser's result, which may be used again
+(``kvstore/protocol/command.py``). If the usage has ``EXAT`` or requires a ``unix-`` time, the
+result must have an attribute ``expiry``, which tells whether the request has an absolute expiry.
 
 The parser must find every mistake that needs no state, so that no such mistake gets into the log.
 If it nevertheless rejects a command from the log, the node concludes that a newer version wrote
 that command, and halts.
 
-**A size limit**, or a slow check, belongs in ``check=``. Applying the log entry does not run that
-check again unless the function fails. A limit must raise TooLargeError, which does not make the
-node halt. So a later version can lower the limit, and still get past the older entries in its log.
+**A size limit**, or a slow check, belongs in ``check=``. That check runs when the request arrives.
+When the log entry is applied, it runs only if the command has failed. A size limit must raise
+TooLargeError, because that error does not halt the node. A later version can then lower the limit,
+and still apply old log entries that exceed it.
 
 **The function** gets the keyspace first. Each further parameter gets the argument that has the same
 name in the usage. A parameter named ``argv`` gets the whole request, and an ``Argv`` with any other
@@ -262,8 +263,8 @@ def _parameter_positions(
 
 
 # ``_BINDERS[n]`` wraps a command function that takes n arguments, so that it can be called with the
-# whole argv. The last entry handles any number of arguments. The others exist because its call with
-# ``*`` is three times as slow.
+# whole argv. The last wrapper could handle any n, but it unpacks a list with ``*``, which is three
+# times as slow.
 _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do: lambda keys, argv: do(keys),
     lambda do, a: lambda keys, argv: do(keys, argv[a]),

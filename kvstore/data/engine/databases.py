@@ -13,9 +13,11 @@ from kvstore.protocol.arguments import DATABASES, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
 
-# On disk, database n is table n. But tables 16 and 17 hold other data, and existing files depend on
-# that. So from database 16 on, database n is table n + 2.
-SYSTEM_TABLE: Final = DATABASES  # state outside all databases, such as ACL users and settings
+# The state file has numbered tables. Databases 0 to 15 are saved in tables 0 to 15. Tables 16 and
+# 17 are the two below, and existing files depend on those numbers. So database 16 is saved in table
+# 18, and so on.
+# Table 16 holds what belongs to no database, such as ACL users and settings.
+SYSTEM_TABLE: Final = DATABASES
 BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
 
 
@@ -25,7 +27,10 @@ def table_number(database: int) -> int:
 
 
 def database_of(number: int) -> int | None:
-    """The database of an on-disk table number; None for the system and block tables."""
+    """Return which database is saved in table ``number`` of the state file.
+
+    Returns None for SYSTEM_TABLE and BLOCK_TABLE, which hold no database.
+    """
     if number in (SYSTEM_TABLE, BLOCK_TABLE):
         return None
     return number if number < DATABASES else number - 2
@@ -44,8 +49,8 @@ class Databases(Generic[K]):
         whenever a new database is looked up.
         """
         self.count = DATABASES  # the number of databases that the cluster has agreed on
-        # The object that ``make`` is bound to refers to this one. A strong reference back would
-        # form a cycle, and keep all the data in memory until the garbage collector runs.
+        # ``make`` is a method of our owner. A strong reference to it would form a cycle, and keep
+        # all the data in memory until the garbage collector runs.
         self._make = WeakMethod(make)
         self._made: dict[int, K] = {}
         # This tuple is replaced on each change, so other threads can iterate over it without a

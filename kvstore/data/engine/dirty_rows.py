@@ -39,7 +39,10 @@ SessionRow = tuple[int, bytes]  # session id, and the encoded state of the sessi
 
 
 class Table(StrEnum):
-    """What a saved row holds: a key or a block of a large value (KEY), or a client session."""
+    """The kind of record in the state file.
+
+    KEY is for keys, and also for the pieces of large values. SESSION is for client sessions.
+    """
 
     KEY = "key"
     SESSION = "session"
@@ -52,25 +55,29 @@ class RowSlice(NamedTuple):
     rows: Sequence[KeyRow | SessionRow]
     deleted: Sequence[bytes | int]
     clear: bool = False  # delete all rows of the table first
-    database: int = 0  # the number of the on-disk table, which need not be a database's number
+    # The table's number in the state file. From 16 on, it differs from the database's number.
+    database: int = 0
 
 
 _K = TypeVar("_K", bound=bytes | int)
 
 
-# The process that runs scripts caches rows. If more than this many of them have changed, it drops
-# its whole cache, because fetching rows again on demand is cheaper than sending it every change.
+# The process that runs scripts caches keys and pieces of large values. If more than this many
+# cached items have changed, that process drops its whole cache. Fetching items again on demand is
+# then cheaper than sending every change.
 COPIED_CHANGES_MAX: Final = 5000
 # The most bytes of values in one batch of rows to save. A batch keeps its values in memory until it
 # is on disk, even if clients overwrite them meanwhile, so it must be small.
 SLICE_BYTES_MAX: Final = 1 << 20
-# When a value with more blocks than this is deleted, checking which of them are unsaved would take
-# too long. A save in progress then keeps them all in memory, in case it needs any.
+# When a large value is deleted during a save, the save may still need its unsaved blocks. If the
+# value has more blocks than this, looking for unsaved ones would take too long. The blocks are then
+# kept in memory for the save without that check.
 _CHECKED_ROWS_MAX: Final = 256
 # Defragmentation skips the set of unsaved keys if it is larger than this. Reallocating the set
 # would take too long, and a save will soon empty it anyway.
 _MOVED_KEYS_MAX: Final = 50_000
-# The memory overhead of keeping a row's old content for a save in progress.
+# If a key changes before a running save has written it, a copy of its old content is kept. This is
+# the memory overhead of one such copy.
 _COPY_OVERHEAD_BYTES: Final = 200
 # The disk space that a row or a deletion marker takes in addition to the key's name and value. It
 # covers the version and expiry, and for a block its key.
@@ -78,10 +85,14 @@ ROW_BYTES: Final = 48
 
 
 class ScriptWorkerRowTracker:
-    """Tracks which rows the script worker has cached, and which of those have changed since."""
+    """Tracks what the process that runs scripts has cached, and what of that has changed since.
+
+    The cached items (*rows*) are keys, and pieces of large values.
+    """
 
     def __init__(self) -> None:
-        self.sizes: dict[bytes, int] = {}  # the size in bytes of each cached row, by key
+        # The size in bytes of each item that the process for scripts has cached, by key.
+        self.sizes: dict[bytes, int] = {}
         self.changed: dict[bytes, None] = {}
         # Set if so many rows have changed that the script worker must drop its whole cache.
         self.is_invalidated = False
@@ -91,7 +102,7 @@ class ScriptWorkerRowTracker:
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        """Mark each of these rows as changed, if the script worker has cached it."""
+        """Mark these keys as changed. Keys that the script process has not cached are ignored."""
         for key in keys:
             self.touch(key)
             if self.is_invalidated:
@@ -139,36 +150,43 @@ class ModifiedKeys:
 
 
 class DirtyTracker(Generic[_K]):
-    """Tracks which rows of one table have changed since the last save began."""
+    """Tracks what has changed since the last save began, so that the next save writes only that.
+
+    There is one tracker for each table of the state file. A table's *rows* are keys, pieces of
+    large values, or client sessions.
+    """
 
     def __init__(self, table: Table, database: int = 0) -> None:
         self._table = table
         self.database = database
-        # The table's number on disk: see ``kvstore/data/engine/databases.py``.
+        # The number of the table in the state file to which the tracked changes are saved: see
+        # ``kvstore/data/engine/databases.py``.
         self.table_number = database
-        # The keys of the unsaved rows, in the order in which they first changed. Saving in that
-        # order takes half the time, because rows that were written together are adjacent in memory.
-        # The dict's values are used only by ``TableFlush``, to mark the rows that it has processed.
+        # The keys that have unsaved changes, in the order in which they first changed. A save is
+        # twice as fast in this order, because data that was written together is adjacent in memory.
+        # The dict's values are used only by ``TableFlush``, to mark the keys that it has processed.
         self._keys: dict[_K, object] = {}
         # Set if all rows were deleted since the last save began, as by FLUSHDB. ``_keys`` then has
         # only the rows that changed afterwards.
         self._cleared = False
-        # Set by SWAPDB to the database's new key table, if that is large. All of its keys have to
-        # be saved, but listing them in ``_keys`` would take too long.
+        # If SWAPDB has given this database very many keys, this is the ``KeyTable`` that holds
+        # them. All of them have to be saved, but listing them in ``_keys`` would take too long.
         self._replacement: KeyTable | None = None
         # The block keys of each large value that was deleted since the last save began. The next
         # save deletes those rows. Block keys are never reused, so no later write can conflict with
         # that.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        self.clean_bytes = 0  # a lower bound on the memory of the rows that need no saving
-        # The disk space that saving the changed rows needs for deletion markers and index entries,
-        # in addition to ROW_BYTES per row. It is mostly the length of the keys' names.
+        self.clean_bytes = 0  # a lower bound on the memory of the data that is already saved
+        # Part of the estimate of the disk space that the next save needs. Besides ROW_BYTES for
+        # each changed key, a save writes the key's name into an index or a deletion marker. This is
+        # mostly the total length of those names.
         self.names_bytes = 0
-        # What the save in progress is writing: (memory of its rows, their ``names_bytes``, their
-        # count). ``unsaved_bytes`` includes this until the save ends.
+        # The size of the save in progress, as (bytes of data, bytes of key names, number of rows).
+        # ``unsaved_bytes`` includes this until the save ends.
         self._flushed = 0, 0, 0
-        # Tracks the rows that the script worker has cached; None if it has cached none.
+        # Tracks what the process that runs scripts has cached from this table; None if it has
+        # cached nothing.
         self.cached_rows: ScriptWorkerRowTracker | None = None
         # ``awaited`` has the keys that clients are blocked on. When such a key changes, it is added
         # to ``woken`` as (database, key). Both dicts belong to ``LocalKeyState``.
@@ -184,10 +202,10 @@ class DirtyTracker(Generic[_K]):
 
     @property
     def touched_keys(self) -> Collection[_K]:
-        """The keys of the rows that changed since the last save began, or since ``clear``.
+        """The keys that have changed since the last save began, or since ``clear``.
 
-        This omits rows that changed wholesale: a deleted value's blocks, or a large swapped
-        database.
+        Two bulk changes are not listed key by key: the deletion of a large value's blocks, and a
+        SWAPDB with a large database.
         """
         return self._keys.keys()
 
@@ -204,10 +222,10 @@ class DirtyTracker(Generic[_K]):
         return min(memory_bytes, max(0, memory_bytes - self.clean_bytes))
 
     def count_dirty(self, memory_bytes: int, names_bytes: int = 0) -> None:
-        """Update the estimate of unsaved data, for rows that were saved and are now changing.
+        """Update the estimate of unsaved data, when keys change for the first time since a save.
 
-        ``memory_bytes`` is the rows' size before the change, and ``names_bytes`` is the total
-        length of their keys.
+        ``memory_bytes`` is their size before the change, and ``names_bytes`` is the total length of
+        their names.
         """
         self.clean_bytes -= memory_bytes
         self.names_bytes += names_bytes
@@ -246,10 +264,10 @@ class DirtyTracker(Generic[_K]):
             self.modified.expired_fields.setdefault((self.database, key), []).extend(names)
 
     def touch_blocks(self, key: _K) -> None:
-        """Report a key as modified, and wake its blocked clients, without marking it as unsaved.
+        """Report a key as modified, and wake its blocked clients, but don't save the key again.
 
-        This is for a write that changes only the blocks of a large value, which are tracked
-        separately.
+        The key of a large value stores only a pointer to the data. This method is for a write that
+        changes the data but not the pointer. Another tracker sees to saving the data.
         """
         if self.modified is not None:
             assert isinstance(key, bytes)
@@ -257,9 +275,10 @@ class DirtyTracker(Generic[_K]):
         self.wake(key)
 
     def record_trimmed(self, ids: Sequence[int]) -> None:
-        """Record in ``modified`` which stream entries were trimmed under DELREF or ACKED.
+        """Add the ids of trimmed stream entries to the record of what the command has modified.
 
-        With those options, the stream's new length does not tell which entries were removed.
+        This is needed for the trim options DELREF and ACKED. Without those options, the removed
+        entries can be inferred from the stream's new length.
         """
         if self.modified is not None:
             self.modified.trimmed_ids = ids
@@ -270,10 +289,11 @@ class DirtyTracker(Generic[_K]):
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> dict[_K, None]:
-        """Mark many rows as unsaved, and return the keys of those that were not marked already.
+        """Mark many keys as unsaved, and return those that were not marked already.
 
-        Unlike ``touch``, this neither updates ``modified`` nor wakes blocked clients. Blocks of
-        large values need neither, and the fast path for pipelined SETs does both itself.
+        Unlike ``touch``, this does not update ``modified`` or wake blocked clients. It has two
+        kinds of callers. Writes to the pieces of large values need neither action, and the fast
+        path for pipelined SETs does both itself.
         """
         if self._flush is not None:
             for key in keys:
@@ -285,10 +305,10 @@ class DirtyTracker(Generic[_K]):
         return clean
 
     def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
-        """Mark rows as unsaved whose keys did not exist before.
+        """Mark newly created keys as unsaved.
 
-        This is faster than ``touch_all``, because no save in progress and no cache can hold such a
-        row.
+        This is faster than ``touch_all``. A new key has no old content to preserve for a running
+        save, and can't be in the cache of the process that runs scripts.
         """
         self._keys.update(dict.fromkeys(keys))
 
@@ -297,8 +317,8 @@ class DirtyTracker(Generic[_K]):
     ) -> None:
         """Record that the large value with id ``number`` was deleted, with all of its blocks.
 
-        ``keys`` lists the blocks' keys, and ``rows`` maps each key to its block. For speed both are
-        kept without being copied, so the caller must not change them afterwards.
+        ``keys`` has the id of each block, and ``rows`` maps those ids to the blocks. This object
+        stores both arguments without copying them, so the caller must not change them afterwards.
         """
         if self._flush is not None:
             self._flush.preserve_dropped(number, rows, size_bytes)
@@ -311,9 +331,9 @@ class DirtyTracker(Generic[_K]):
         self.count_dirty(size_bytes, ROW_BYTES * len(keys))
 
     def clear(self, old: Collection[_K]) -> None:
-        """Record that all rows were deleted. ``old`` has their keys.
+        """Record that all keys were deleted, as by FLUSHDB. ``old`` has the deleted keys.
 
-        A save that is already in progress still writes the old rows.
+        A save that is already in progress still writes the old data.
         """
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
@@ -325,7 +345,7 @@ class DirtyTracker(Generic[_K]):
             self.cached_rows.invalidate_all()
 
     def replace(self: DirtyTracker[bytes], old: KeyTable, new: KeyTable) -> None:
-        """Record that SWAPDB has replaced the database's key table ``old`` with ``new``."""
+        """Record, for the next save, that SWAPDB has replaced the keys ``old`` with ``new``."""
         self.clear(old)
         if new.is_sharded:
             self._replacement = new
@@ -333,10 +353,10 @@ class DirtyTracker(Generic[_K]):
             self.mark_new_rows_dirty(new)
 
     def defragment(self: DirtyTracker[bytes]) -> Originals:
-        """Reallocate the keys of the unsaved rows, to defragment memory. Return the old objects.
+        """Defragment memory by copying the names in ``_keys``. Return the old objects.
 
-        After a key is deleted, its name stays here until the next save. Such leftover names would
-        keep pages allocated that are otherwise empty.
+        A deleted key's name stays in ``_keys`` until the next save. Such leftover names would keep
+        memory pages allocated that are otherwise empty.
         """
         old = self._keys
         if len(old) > _MOVED_KEYS_MAX:
@@ -345,10 +365,10 @@ class DirtyTracker(Generic[_K]):
         return tuple(old)
 
     def swap_flushes(self, other: DirtyTracker[_K]) -> None:
-        """Exchange the saves in progress of two databases, because SWAPDB exchanged their keys.
+        """After SWAPDB, swap this database's running save with that of ``other``.
 
-        Each save reads from the key table that it began with, and must hear of changes to that
-        table.
+        A running save keeps reading the same keys, which now belong to the other database. That
+        database's tracker must tell the save before one of those keys changes.
         """
         self._flush, other._flush = other._flush, self._flush
 
@@ -358,10 +378,10 @@ class DirtyTracker(Generic[_K]):
         memory_bytes: int,
         lost: dict[int, Mapping[_K, bytes]] | None = None,
     ) -> TableFlush[_K]:
-        """Start a save of all changed rows. ``row`` returns the current row for a key.
+        """Start a save (*flush*) of all changed keys. ``row(key)`` returns what to write for a key.
 
-        If a large value is deleted during the save, the save may still need its blocks. They are
-        then put into ``lost`` under the value's id, so ``row`` must look there too.
+        A large value may be deleted before the save has written its blocks. This object then keeps
+        those blocks in ``lost[value id]``, so ``row`` must look in ``lost`` too.
         """
         if self._replacement is None:
             flush = TableFlush(
@@ -376,12 +396,13 @@ class DirtyTracker(Generic[_K]):
         return flush
 
     def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
-        """End a save. If it failed (``saved`` is False), the next save includes its rows again.
+        """End a save. If it failed (``saved`` is False), mark its keys as unsaved again.
 
-        ``flush`` is None if this table was created after the save began.
+        ``flush`` is what ``begin_flush`` returned. It is None for a database that was created
+        during the save.
         """
         (flushed_bytes, names_bytes, _), self._flushed, self._flush = self._flushed, (0, 0, 0), None
-        # The rows of a failed save need no retry if FLUSHDB or the like has deleted them meanwhile.
+        # Even a failed save needs no retry if FLUSHDB or the like has deleted all its keys since.
         if flush is None or saved or self._cleared:
             return
         self._cleared = flush.clear
@@ -398,7 +419,7 @@ class DirtyTracker(Generic[_K]):
 
 
 class TableFlush(Generic[_K]):
-    """A save in progress: it yields one table's changed rows, as they were when it began."""
+    """The save of one table to disk. It yields the changed data as of the start of the save."""
 
     def __init__(
         self,
@@ -411,9 +432,9 @@ class TableFlush(Generic[_K]):
         lost: dict[int, Mapping[_K, bytes]] | None,
     ) -> None:
         self.keys = keys  # no key is added or removed while the flush runs
-        # Once ``slices`` has read a row, its value in ``keys`` is set to this marker. Each save has
-        # its own marker, because ``keys`` may still contain the marker of an earlier save that
-        # failed.
+        # A key that this save has already read needs no copy when it changes. ``slices`` marks such
+        # a key by setting ``keys[key]`` to this object. Each save has its own marker, because
+        # ``keys`` may still contain the marker of an earlier save that failed.
         self._handed_out = object()
         self.dropped = dropped
         self.clear = clear
@@ -425,16 +446,21 @@ class TableFlush(Generic[_K]):
         # The old content of the rows that a write changed before this save got to read them.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
-        # Set once ``slices`` has read all rows. From then on writes need not preserve old rows,
-        # although writing to disk may take much longer.
+        # Set once ``slices`` has read everything that this save will write. From then on, a
+        # changing key needs no copy of its old content, even while the save is still writing to
+        # disk.
         self._is_taken = False
-        self.copied_bytes = 0  # the memory of the old rows that are kept only for this save
+        # The memory of overwritten or deleted data that is kept only because this save needs it.
+        self.copied_bytes = 0
 
     def _needs(self, key: _K) -> bool:
         return self.keys.get(key, self._handed_out) is not self._handed_out
 
     def preserve(self, key: _K) -> None:
-        """Copy a row that is about to change, if this save has yet to read it."""
+        """Call this before ``key`` changes, so that the save can still write its old content.
+
+        The content is copied only if the save needs the key and has not read it yet.
+        """
         if not self._is_taken and self._needs(key) and key not in self._preserved:
             self._copy_row(key)
 
@@ -443,7 +469,7 @@ class TableFlush(Generic[_K]):
         self.copied_bytes += _copy_bytes(row)
 
     def preserve_dropped(self, number: int, rows: Mapping[_K, bytes], size_bytes: int) -> None:
-        """Keep the blocks of a value that is being deleted, if this save may still need them."""
+        """Keep a deleted large value's data in memory, if the running save may still need it."""
         if not self._is_taken and (len(rows) > _CHECKED_ROWS_MAX or any(map(self._needs, rows))):
             self._lost[number] = rows
             self.copied_bytes += size_bytes
@@ -456,8 +482,8 @@ class TableFlush(Generic[_K]):
             with lock:
                 part = self._next_slice(rows_max)
             if part is None:
-                # Free the blocks of deleted values that were kept for this save. That can take
-                # long, so it is done without the lock.
+                # The save has read everything, so free the deleted large values that it kept alive.
+                # That can take long, so it is done without the lock.
                 self._lost.clear()
                 self.copied_bytes = 0
                 return
@@ -488,18 +514,21 @@ class TableFlush(Generic[_K]):
 
 
 class _WholeTableFlush(TableFlush[bytes]):
-    """A save of all keys of a large database, which is needed after SWAPDB.
+    """Saves every key of a large database, because SWAPDB has replaced all its contents.
 
-    Listing all keys at once would take too long, so ``keys`` holds the keys of one shard at a time.
+    Listing all keys at once would take too long. The database consists of many dicts (*shards*),
+    and ``keys`` lists the keys of one dict at a time.
     """
 
     def __init__(self, table_number: int, source: KeyTable) -> None:
         super().__init__(Table.KEY, table_number, {}, [], True, source.row, None)
         self.source = source
-        self._listed_count = 0  # how many shards' keys have been put into ``keys`` so far
-        # The keys that changed in shards which this save has not reached yet, by shard number. If
-        # such a key was deleted, its shard no longer lists it, but the save must still write its
-        # old content.
+        # The database consists of many dicts (*shards*). This is how many of them the save has
+        # begun.
+        self._listed_count = 0
+        # The save lists the database's dicts (*shards*) one at a time, and must write the keys as
+        # they were at its start. A key that is deleted before its shard is listed would be missed.
+        # So this has, by shard number, the keys that changed in shards not listed yet.
         self._unlisted: defaultdict[int, list[bytes]] = defaultdict(list)
 
     def preserve(self, key: bytes) -> None:

@@ -43,24 +43,27 @@ class ExecutionContext:
         self.log_timestamp_ms = 0  # for a read: the timestamp of the latest log entry
         self.next_revision = 1  # the revision that this command gets if it changes anything
         # What the command does when it meets an expired key:
-        # - "delete" it, while a log entry is applied.
-        # - "report" it by raising ExpiredKeysError, in a normal read. If the key had already
-        #   expired by ``log_timestamp_ms``, it just counts as missing.
-        # - "hide" it, so that it counts as missing, in a read that may be stale.
+        #
+        # - "delete": delete the key. This is for applying a log entry.
+        # - "report": for a normal read. The key counts as missing if it had expired by
+        #   ``log_timestamp_ms``. Otherwise a primary with a slower clock could bring the key back,
+        #   so raise ExpiredKeysError. The server then logs the current time, and reads again.
+        # - "hide": treat the key as missing. This is for a read that may be stale.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
         self.clock_offset_ms = 0  # Unix time minus the cluster's own clock, ``now_ms``
         self.swap_count = 0  # how often this node has swapped databases
         self.level = 1  # the cluster level: the feature version that all members support
-        # Whether the cluster level allows storing an expiry such as EXPIREAT's in Unix time.
+        # Whether all members can store an absolute expiry, as from EXPIREAT, as a Unix time. If
+        # not, it is converted to the cluster's own clock.
         self.supports_unix_expiry = False
-        # Whether the cluster level allows storing the delivery times of streams in cluster time, so
-        # that setting a system clock does not change idle times.
+        # Whether all members can store the delivery times of stream entries by the cluster's own
+        # clock. That clock never jumps, so setting a system clock does not change idle times.
         self.supports_idle_times = False
         # ---- Maintained by the keyspaces ----
         self.revision = 0  # the revision of the last write that changed something
-        # (revision, count): how many SPOPs have removed members in that revision. All commands of a
-        # transaction share a revision, so the count is what gives each SPOP a different random
-        # seed.
+        # SPOP seeds its random choice from the revision, the number of the current write. All
+        # commands of a transaction share that number, so each SPOP also needs a counter. This is
+        # (revision, how many SPOPs have removed members in it).
         self.draws = 0, 0
         # ---- Not replicated ----
         self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
@@ -87,8 +90,9 @@ class ExecutionContext:
     def check_expired(self, expires_at: ExpiryTime) -> bool:
         """Return whether an expiry has passed.
 
-        In a read, raise ExpiredKeysError instead if it has passed by this node's clock, but not by
-        the timestamp of the last log entry.
+        A read may rely only on the timestamp of the last log entry, because the next primary's
+        clock may be behind ours. So if the expiry passed after that timestamp, a read raises
+        ExpiredKeysError.
         """
         if expires_at > self.now_ms or not self.has_passed(expires_at):
             return False

@@ -3,18 +3,20 @@
 Most hashes have no such fields, and are just one ``BlockMap``. When a field first gets an expiry,
 the hash gets the type EXPIRING_HASH, which consists of three maps and a summary:
 
-    values      maps each field to its value
-    expiries    maps each expiring field to its expiry
-    order       the (expiry, field) pairs, sorted, for finding the expired fields
-    next        the earliest expiry that was set as a TTL, and the earliest set in Unix time
+- ``values`` maps each field to its value.
+- ``expiries`` maps each expiring field to its expiry.
+- ``order`` has the sorted (expiry, field) pairs, for finding the expired fields.
+- ``next`` has the earliest expiry that was set as a TTL, and the earliest set in Unix time.
 
 Rule 1: an expired field stays stored until the primary logs the internal command PURGE for it
 (``kvstore/state/internal_entries.py``). Until then commands do not see the field, and writing to it
 creates a new field. So no command has to remove a million fields at once.
 
-Rule 2: an expired field never comes back, even if the next primary's clock is behind. So a read
-raises ExpiredKeysError if it meets a field that expired only after the last log entry's timestamp.
-Keys work the same way: see rule 2 of ``kvstore/data/engine/keyspace.py``.
+Rule 2: an expired field never comes back, even if the next primary's clock is behind. A read
+therefore can't trust this node's clock, but only the last log entry's timestamp, which never goes
+back. If a field expired after that timestamp, the read raises ExpiredKeysError. The server then
+logs the current time, and reads again. Keys work the same way: see rule 2 of
+``kvstore/data/engine/keyspace.py``.
 """
 
 from __future__ import annotations
@@ -30,16 +32,16 @@ from kvstore.data.engine.execution_context import ExecutionContext, ExpiredKeysE
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, Value, ValueType, unpack
 
 _EXPIRY: Final = struct.Struct(">?Q")  # (whether the time is Unix time, the time in ms)
-# The first byte of an encoded expiry tells its clock: 0 for the cluster's own clock, which TTLs
-# use, and 1 for Unix time.
+# The first byte of an encoded expiry: 0 if it was set as a TTL, and 1 if it was set as a Unix time.
+# TTLs count on the cluster's own clock, which setting a system clock does not affect.
 _KINDS: Final = (b"\0", b"\1")
 
 
 def next_field_expiries(value: Value | None) -> Sequence[ExpiryTime]:
-    """Return when the next fields of a hash expire; nothing if the value has no expiring fields.
+    """Return a hash's earliest field expiries; nothing if the value has no expiring fields.
 
-    The result has up to two times, because TTLs and Unix times count on different clocks: it has
-    the earliest expiry on each.
+    There are up to two: the earliest one set as a TTL (HEXPIRE), and the earliest one set as a Unix
+    time (HEXPIREAT). They are kept apart because they count on different clocks.
     """
     if type(value) is not str or value[0] != EXPIRING_HASH.letter:
         return ()
@@ -78,11 +80,11 @@ class ExpiringFields:
         self.values = BlockMap(blocks, values)
         self._expiries = BlockMap(blocks, expiries)
         self._order = BlockMap(blocks, order)
-        # The hash's earliest expiries, encoded for storing. None if an expiry has changed, so that
-        # ``to_parts`` must compute them again.
+        # The stored summary that says when the hash's next field expires. It is set to None when a
+        # field's expiry changes, and is computed again when the hash is written back.
         self._next_part: bytes | None = next_
-        # The hash's earliest expiries when it was opened. If none of them has passed, no field has
-        # expired.
+        # When the next fields expire, as of the creation of this object. As long as these times are
+        # in the future, no field has expired.
         self._next = _parse_next_expiries(next_)
         self._blocks = blocks
         self._context = context
@@ -116,8 +118,9 @@ class ExpiringFields:
     def _count_expired(self) -> int:
         """Return the number of expired fields.
 
-        In a read, raise ExpiredKeysError if a field has expired by this node's clock, but not by
-        the timestamp of the last log entry.
+        A read may rely only on the timestamp of the last log entry, because the next primary's
+        clock may be behind ours. So if a field expired after that timestamp, a read raises
+        ExpiredKeysError.
         """
         context = self._context
         count = sum(map(len, self._expired_ranks(context.now_ms)))
@@ -135,18 +138,19 @@ class ExpiringFields:
         return [name for part in ranks for name in self._names(part.start, part.stop)]
 
     def _names(self, start: int, stop: int) -> list[bytes]:
-        """The fields that have these ranks in ``_order``."""
+        """Return the fields from index ``start`` to ``stop`` in ``_order``, the index by expiry."""
         return [name[_EXPIRY.size :] for name, _ in self._order.slice(start, stop)]
 
     def has_live_fields(self) -> bool:
         """Return whether at least one field has not expired.
 
-        In a read, raise ExpiredKeysError if all fields have expired by this node's clock, but not
-        all by the timestamp of the last log entry.
+        A read may rely only on the timestamp of the last log entry, because the next primary's
+        clock may be behind ours. So if the hash's last field expired after that timestamp, a read
+        raises ExpiredKeysError.
         """
-        # Lift the limit on how much a read may do. Exceeding it raises LongReadError, so that the
-        # command is retried on a snapshot of the keys that it names. But KEYS and SCAN get here
-        # too, and they name no keys.
+        # A read that does too much work is normally aborted, and retried on a snapshot of the keys
+        # that it names. KEYS and SCAN call this method but name no keys, so they can't be retried
+        # that way. Therefore turn the limit off here.
         blocks = self._blocks
         budget, blocks.read_budget = blocks.read_budget, NO_LIMIT
         try:
@@ -205,8 +209,9 @@ class ExpiringFields:
 
     def sample(self, ranks: Iterable[int]) -> list[Pair]:
         gone = sorted(map(self.values.rank, self._expired_names()))
-        # ``ranks`` count only live fields, so each must skip the expired fields before it.
-        # ``left[i]`` is the number of live fields before the i-th expired field.
+        # ``ranks`` are indexes among the live fields, but ``values`` still contains the expired
+        # fields too. So add to each index the number of expired fields before it. ``left[i]`` is
+        # the number of live fields before the i-th expired field.
         left = [rank - at for at, rank in enumerate(gone)]
         return self.values.at_ranks(rank + bisect_right(left, rank) for rank in ranks)
 
@@ -238,8 +243,8 @@ class ExpiringFields:
     def set_expiry(self, name: bytes, expires_at: ExpiryTime | None) -> None:
         """Set a field's expiry, or remove it if ``expires_at`` is None.
 
-        After setting a time that has already passed, do not read from this object again: its count
-        of expired fields could miss this field.
+        If ``expires_at`` is in the past, do not read from this object afterwards. It remembers the
+        earliest expiry from when it was opened, and so may not notice that this field has expired.
         """
         old, new = (
             self._expiries.get(name),

@@ -10,11 +10,13 @@ from typing import Final
 
 from kvstore.data.table.key_table import KeyTable
 
-# The sampler draws from a *window*: a list of the keys of a few shards. Shards are added to it
-# until it has this many keys, or all keys of the table.
+# A database's keys are spread over many dicts (*shards*). The sampler picks random keys from a
+# *window*, which is a list of the keys of a few shards. It adds shards until the window has this
+# many keys, or all keys.
 _WINDOW_KEYS_MIN: Final = 256
-# A window of n keys serves n / _KEYS_PER_DRAW draws, and is then replaced by the next shards' keys.
-# That is long enough to amortize listing the keys, and short enough that the list stays fresh.
+# The sampler picks random keys from a list of some of the database's keys. A list of n keys is used
+# for n / _KEYS_PER_DRAW picks, and is then replaced by a list of other keys. That is long enough to
+# pay for building the list, and short enough that the list stays fresh.
 _KEYS_PER_DRAW: Final = 16
 
 
@@ -30,11 +32,11 @@ class KeySampler:
         self._table = table
         self._only_expiring = only_expiring
         self._removed: set[bytes] = set()
-        # The list that ``_draw_from_rest`` draws from. It has all keys that are not excluded, and
-        # may still have some that are.
+        # The candidates for ``_draw_from_rest``. The list starts with all keys. A key that
+        # ``remove`` has excluded is dropped only when it is first picked.
         self._rest: list[bytes] | None = None
         self._window: tuple[bytes, ...] = ()
-        self._draws_left = 0  # draws until ``_window`` is refilled from the next shards
+        self._draws_left = 0  # how many more keys to pick before ``_window`` gets other keys
         self._next_shard = 0
 
     @property
@@ -43,7 +45,7 @@ class KeySampler:
         return (table.expiries.count if self._only_expiring else table.count) - len(self._removed)
 
     def remove(self, key: bytes) -> None:
-        """Exclude a key from draws. The caller must ``add`` it back before the table changes."""
+        """Stop picking this key. The caller must ``add`` it back before the database changes."""
         self._removed.add(key)
 
     def add(self, key: bytes) -> None:

@@ -35,9 +35,9 @@ class LocalKeyState:
 
     def __init__(self) -> None:
         self.removed_counts = {"expired": 0, "evicted": 0}  # keys removed by expiry or eviction
-        # How many times a key or hash field without an expiry has been given one. The primary
-        # deletes expired keys faster when this grows quickly, so that writers can't outrun the
-        # deletion.
+        # Counts each time that a key or hash field goes from having no expiry to having one. If the
+        # count rises quickly, the primary deletes expired keys faster, so that writers can't outrun
+        # the deletion.
         self.new_expiries_count = 0
         self.hits = 0  # keyspace_hits in INFO
         self.misses = 0
@@ -54,7 +54,8 @@ class LocalKeyState:
     @property
     def has_blocked_clients(self) -> bool:
         """Whether a client of this node is blocked on a key. Any thread may read this."""
-        return any([*self.awaited.values()])  # copy, as another thread may add a database
+        # Copy the dict's values first, because another thread may add a database to the dict.
+        return any([*self.awaited.values()])
 
     def touch_all_watches(self) -> None:
         """Invalidate every WATCH, because the whole state was replaced, as by a snapshot install."""

@@ -6,8 +6,8 @@ another.
 
 Rule 1: a key never appears to have been idle for longer than it really was. So an application that
 deletes idle keys never deletes one that is in use. If no access to a key is known, OBJECT IDLETIME
-assumes one at the start of the known history (``KeyAccessTracker.since_ms``), as Redis assumes one
-at its own start.
+counts from the start of the known history (``KeyAccessTracker.since_ms``). Likewise, Redis counts
+from its own start.
 
 Rule 2: a write is an access too. Its time follows from the key's version (``RevisionTimes``), so it
 is known for as long as the key exists.
@@ -15,10 +15,11 @@ is known for as long as the key exists.
 Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and key, because reads
 may name keys that are long or missing. Each fingerprint takes about 80 bytes. They are kept in two
 *generations*, the recent one and the older one. When the recent generation is full, it becomes the
-older one, and the former older one is dropped. A generation is full when it has as many
-fingerprints as the store has keys, but at least FINGERPRINTS_MIN. Under LFU it is also full after
-that many accesses. So every key in use is tracked, unless clients also access many short-lived
-keys.
+older one, and the former older one is dropped.
+
+A generation's capacity is the number of keys in the store, but at least FINGERPRINTS_MIN. Under
+LFU, each access counts toward that capacity, even a repeated one. One generation can thus hold all
+stored keys. A key in use is forgotten only if accesses to many short-lived keys crowd it out.
 
 Rule 4: under ``--max-memory`` a generation is also full when it takes a quarter of ``bytes_max``.
 If the eviction policy is LRU or LFU, the dropped generation goes into a compact archive, which only
@@ -47,25 +48,33 @@ from kvstore.data.table.moved_objects import Originals
 from kvstore.errors import BadRequestError
 
 FINGERPRINTS_MIN: Final = 100_000
-# The most keys per second whose accesses are recorded and gossiped. Each costs a tenth as much as a
-# pipelined GET. If more keys are in use, their accesses stay buffered for longer.
+# The most keys per second whose accesses are added to the LRU or LFU history, and sent to the other
+# nodes. That work costs about a tenth of a pipelined GET per key. If more keys are in use, their
+# accesses stay buffered for longer.
 FLUSHED_KEYS_PER_S: Final = 10_000
-# Accesses are gossiped at most this often, because each message wakes all nodes.
+# A node tells the other nodes which keys its clients have accessed. It does so at most this often,
+# because each message wakes all nodes.
 FLUSH_INTERVAL_MS: Final = 500
 UNFLUSHED_BYTES_MAX: Final = 32 << 20
-# How many entries of old, dropped access history one call of ``flush`` archives and frees. That
-# takes about 25 ms, and is more than the new entries that arrive between two calls.
+# Old access history is archived and freed gradually, this many entries in each call of ``flush``.
+# One such call takes about 25 ms. The number exceeds the entries added between two calls, so the
+# cleanup keeps up.
 RETIRED_PER_FLUSH_MAX: Final = 20_000
 _OVERHEAD_BYTES: Final = 100  # the memory for buffering an access, apart from the key's name
 _FINGERPRINT_BYTES: Final = 80
-# How the tracker's memory limit is divided. The recent and the older access history may each take
-# 1/4 of it, each of the two buffers of new accesses 1/8, and the archive 1/4.
+# How the memory for tracking key accesses is divided, as divisors:
+#
+# - The recent and the older half of the history get 1/4 each.
+# - The two buffers for accesses that are not in the history yet get 1/8 each.
+# - The lossy archive of still older accesses gets 1/4.
 _GENERATION_SHARE: Final = 4
 _PENDING_SHARE: Final = 8
 _ARCHIVE_SHARE: Final = 4
-_SLOTS_PER_KEY: Final = 16  # the size of the ``AccessArchive``, in slots per key of the store
-# The LFU counts in the archive are halved whenever this many accesses per stored key have been
-# archived, so that old popularity fades.
+# The hash table for old accesses (``AccessArchive``) gets this many slots per stored key.
+_SLOTS_PER_KEY: Final = 16
+# Old LFU counts are moved to a lossy archive, where they are halved from time to time so that old
+# popularity fades. They are halved whenever the archive has received this many accesses per stored
+# key.
 _AGING_ACCESSES_PER_KEY: Final = 32
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
@@ -80,8 +89,10 @@ _LFU_LOG_FACTOR: Final = 10
 _Keys = set[bytes] | Counter[bytes]
 _KeysByDatabase = defaultdict[int, _Keys]
 
-JUST_NOW: Final = 2**63  # stands for a time too recent to be recorded; later than any real time
-# ``RevisionTimes`` may place a write too late by 1/_ERROR_SHARE of the write's age.
+# A timestamp that means "just now". It compares as later than any real time.
+JUST_NOW: Final = 2**63
+# ``RevisionTimes`` estimates when a write happened. The estimate may be too recent by up to
+# 1/_ERROR_SHARE of the write's age.
 _ERROR_SHARE: Final = 50
 # When ``RevisionTimes`` has this many samples, it discards about half of them.
 _POINTS_MAX: Final = 2000
@@ -99,7 +110,8 @@ class RevisionTimes:
     """
 
     def __init__(self) -> None:
-        # The samples, as parallel arrays of revisions and times. Invariant: both are ascending.
+        # At the time ``_points[1][i]``, the store had reached the revision ``_points[0][i]``.
+        # Invariant: both arrays are ascending.
         self._points: tuple[array[int], array[int]] = array("q"), array("q")
 
     def record(self, revision: int, now_ms: int) -> None:
@@ -108,34 +120,35 @@ class RevisionTimes:
             self.merge(())
         revisions, times_ms = self._points
         if not revisions or revision > revisions[-1]:
-            # Append the time first, so that another thread never finds a revision without a time.
+            # Append to ``times_ms`` first. Other threads search ``revisions`` without a lock, and
+            # then use the same index in ``times_ms``.
             times_ms.append(now_ms)
             revisions.append(revision)
 
     def time_of(self, revision: int) -> int:
-        """Return a time by which the write with this revision had happened.
+        """Estimate when the write with this revision happened. The estimate is never too early.
 
-        Return JUST_NOW if the write is newer than all samples.
+        Return JUST_NOW if the write is newer than the last call of ``record``.
         """
         revisions, times_ms = self._points
         index = bisect_left(revisions, revision)
         return times_ms[index] if index < len(revisions) else JUST_NOW
 
     def points(self) -> list[tuple[int, int]]:
-        """Return all samples, as (revision, time at which the store had reached it)."""
+        """Return all (revision, time) pairs. Each says when the store had that revision."""
         return [*zip(*self._points, strict=False)]
 
     def merge(self, points: Iterable[tuple[int, int]]) -> None:
-        """Add another node's (revision, time) samples, and thin out the result.
+        """Add the (revision, time) pairs that another node has recorded, and thin out the result.
 
-        A sample is discarded if ``time_of`` stays accurate enough without it.
+        A pair is discarded if the times of writes can still be estimated well enough without it.
         """
         every = sorted({*self.points(), *points}, reverse=True)
         kept = every[:1]
         for (revision, time_ms), (_, before_ms) in pairwise([*every[1:], (0, 0)]):
-            # If this sample is discarded, a write as early as ``before_ms`` will be dated
-            # ``next_ms``. Keep the sample if that error is too large in relation to the write's
-            # age.
+            # Without this pair, the writes that it covers would get the next kept time,
+            # ``next_ms``. They may have happened as early as ``before_ms``. Keep the pair if that
+            # error is too large relative to the age of those writes.
             next_ms = kept[-1][1]
             error_ms, age_ms = next_ms - before_ms, every[0][1] - next_ms
             if time_ms < next_ms and error_ms * _ERROR_SHARE > age_ms:
@@ -157,25 +170,26 @@ class KeyAccessTracker:
         self.is_lfu = is_lfu  # track how often keys are accessed, rather than when
         # The memory limit for everything that this tracker holds. The default is no limit.
         self.bytes_max = 1 << 62
-        # Whether old accesses are archived rather than forgotten. Only LRU or LFU eviction needs
-        # that.
+        # Whether old accesses are kept in a compact, lossy table (``AccessArchive``) rather than
+        # forgotten. Only LRU or LFU eviction needs that.
         self.has_archive = False
         self._archive: AccessArchive | None = None
-        # Under LFU: how many accesses were added to the archive since its counts were last halved.
+        # Under LFU: how many accesses were added to ``_archive`` since its counts were last halved.
         self._unaged_count = 0
         self.revision_times = revision_times or RevisionTimes()
-        # The tracker knows of all accesses since this time. It is JUST_NOW until tracking has
-        # begun.
+        # The time since which all accesses are known. Until tracking begins, this has the special
+        # value JUST_NOW, which is later than any real time.
         self.since_ms = JUST_NOW
         self._began_ms = JUST_NOW  # when ``_recent`` began to collect accesses
-        self._left = FINGERPRINTS_MIN  # under LFU: accesses until ``_recent`` counts as full
+        # Under LFU: how many more accesses ``_recent`` may collect before a new one replaces it.
+        self._left = FINGERPRINTS_MIN
         self._recent, self._older = AccessGeneration(), AccessGeneration()
-        # The former ``_older``, while its entries are archived and freed step by step.
+        # History that is too old to keep, and is being archived and freed a little at a time.
         self._dropped: AccessGeneration | None = None
         self._new_key_set: Callable[[], _Keys] = Counter if is_lfu else set
         # Two buffers for this node's new accesses. ``record`` adds to ``_pending``, without a lock.
-        # ``flush`` renames that buffer to ``_closed``, but reads it only in its next call, because
-        # another thread may still be in the middle of adding to it.
+        # ``flush`` swaps the two buffers. Another thread may still be adding to the buffer that has
+        # just become ``_closed``, so only the next ``flush`` reads it.
         self._pending: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed_ms = 0
@@ -184,11 +198,14 @@ class KeyAccessTracker:
         self._moving = Lock()
 
     def invalidate(self) -> None:
-        """Restart the known history, so that no key counts as having been idle before now."""
+        """Treat every key as if it had just been used, so that idle times start again from 0."""
         self.since_ms = self._began_ms = JUST_NOW
 
     def defragment(self) -> Iterator[Originals]:
-        """Reallocate the history in steps, to defragment memory. Any thread may call this."""
+        """Defragment the recorded accesses, and yield after each small piece of that work.
+
+        Any thread may call this.
+        """
         yield from self._older.defragment()
         yield from self._recent.defragment()
 
@@ -224,7 +241,9 @@ class KeyAccessTracker:
         self._pending, self._closed = defaultdict(self._new_key_set), defaultdict(self._new_key_set)
 
     def flush(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
-        """Move this node's buffered accesses into the history, and return them for gossiping.
+        """Move this node's buffered key accesses into the LRU or LFU data, and return them.
+
+        The caller sends the result to the other nodes.
 
         Call this several times a second. If very many keys are in use, accesses stay buffered for
         several calls. Repeated accesses to a key then share one entry, which lowers the cost per
@@ -257,7 +276,7 @@ class KeyAccessTracker:
         return used
 
     def _should_merge_pending(self, now_ms: int) -> bool:
-        """Return whether it is time to hand the buffer ``_pending`` over to the next ``flush``."""
+        """Return whether the accesses in ``_pending`` are old or numerous enough to process."""
         count = size_bytes = 0
         for keys in [*self._pending.values()]:
             try:
@@ -271,11 +290,12 @@ class KeyAccessTracker:
         return is_due or size_bytes > min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
-        # Only one dropped generation can wait to be archived and freed, so finish the previous one.
-        # Usually nothing is left of it by now.
+        # ``_dropped`` holds old history that is being archived and freed, and is about to be
+        # overwritten. So finish that work first. Usually it is done by now.
         while (dropped := self._dropped) is not None:
             self._retire_step(dropped, keys_count)
-        # Once ``_older`` is dropped, the known history reaches back only to when ``_recent`` began.
+        # Dropping ``_older`` forgets all accesses from before ``_recent`` began, so move
+        # ``since_ms`` up to that time.
         if self._older:
             self.since_ms = max(self.since_ms, self._began_ms)
             self._dropped = self._older
@@ -287,7 +307,10 @@ class KeyAccessTracker:
             archive.halve_counts()
 
     def _retire_step(self, dropped: AccessGeneration, keys_count: int) -> None:
-        """Free one batch of the old accesses in ``dropped``, and archive it if enabled."""
+        """Remove one batch of entries from ``dropped``, the history that is too old to keep.
+
+        If ``has_archive`` is set, the entries are added to the compact archive.
+        """
         part = dropped.take(RETIRED_PER_FLUSH_MAX)
         if not dropped:
             self._dropped = None
@@ -349,7 +372,8 @@ class KeyAccessTracker:
 
         Both nodes must track the same thing, LRU or LFU.
         """
-        older = self._older  # write to ``_older``, to which no other thread adds
+        # Merge into ``_older`` and not into ``_recent``, because other threads add to ``_recent``.
+        older = self._older
         newer: dict[int, int] = {}
         for fingerprint, value in zip(fingerprints, known, strict=True):
             if self.is_lfu:
@@ -359,7 +383,7 @@ class KeyAccessTracker:
         older.update(newer)
 
     def extend_history_to(self, since_ms: int) -> None:
-        """Record that the history is complete back to ``since_ms``, thanks to a peer's data."""
+        """Record that all accesses since ``since_ms`` are known, now that a peer has sent them."""
         self.since_ms = min(self.since_ms, since_ms)
 
     # ---- What is known of a key ----
@@ -372,9 +396,9 @@ class KeyAccessTracker:
         return 2 * self._recent.get(fingerprint) + self._older.get(fingerprint)
 
     def _unflushed_access_count(self, database: int, key: bytes) -> int:
-        """Return how many accesses to a key are still in the buffers.
+        """Return how many accesses to a key have been recorded, but not yet processed by ``flush``.
 
-        Under LRU the buffers don't count repeats, so the result only tells whether there were any.
+        Under LRU, repeated accesses are not counted, so only zero versus non-zero is meaningful.
         """
         count = 0
         for keys in (self._pending.get(database), self._closed.get(database)):
@@ -418,10 +442,12 @@ class KeyAccessTracker:
                 "An LFU maxmemory policy is not selected, access frequency not tracked. "
                 + _OTHER_POLICY
             )
-        # Convert the access count to Redis' logarithmic counter. After n increments, Redis
-        # increments again with a probability of 1 / (10n + 1), so n increments take 5n² - 4n
-        # accesses on average. Solve that for n. The first access created the key, and does not
-        # count.
+        # Convert the access count to Redis' logarithmic LFU counter. Once that counter has risen n
+        # times, an access raises it with a probability of 1 / (10n + 1). On average, n rises
+        # therefore take 5n² - 4n accesses.
+        #
+        # ``steps`` is the n for which that equals ``uses``, by the quadratic formula. The first
+        # access created the key, and does not count.
         with self._moving:
             flushed_count = self._weighted_access_count(crc32(key, database)) // 2
             uses = max(0, flushed_count + self._unflushed_access_count(database, key) - 1)

@@ -22,8 +22,9 @@ from kvstore.data.engine.memory_constants import (
 )
 from kvstore.errors import OutOfMemoryError
 
-# When a command is refused, keys are normally evicted so that a retry can succeed. That is not done
-# if the command needs more than 1/_TEMPORARY_SHARE of the memory limit for temporary copies.
+# If a command is refused for lack of memory, keys are normally evicted so that a retry can succeed.
+# But evicting much data only to make room for temporary copies would be a bad trade. So nothing is
+# evicted if those copies need more than 1/_TEMPORARY_SHARE of the memory limit.
 _TEMPORARY_SHARE: Final = 3
 
 

@@ -9,9 +9,10 @@ Rule 1: no result may depend on which keys are open, because that differs betwee
 ``bytes`` object that was decoded, and the collection must have no changes that were not written
 back. A command that overwrites a key, or fails halfway, therefore need not invalidate the cache.
 
-Rule 2: the cache is cleared whenever a collection is first split into blocks, or its blocks are
-deleted. A command never opens its key again between changing it and calling ``update``. So if
-``update`` finds the key in the cache, the index ``KeyTable.keys_with_blocks`` is still correct.
+Rule 2: ``update`` skips the index of large values (``KeyTable.keys_with_blocks``) for a cached key.
+That index changes only if a collection is first split into blocks, or its blocks are deleted. Both
+events clear the cache, so ``update`` then takes its slow path, which maintains the index. For this
+to work, a command must not open its key again between changing it and calling ``update``.
 """
 
 from __future__ import annotations
@@ -70,17 +71,18 @@ class OpenKey:
         parts: Sequence[bytes],
         collection: Any,
     ) -> None:
-        self.keyspace = keyspace  # the key's database; the cache is shared by all databases
+        # The key's database. It is needed because all databases share one cache of ``OpenKey``s.
+        self.keyspace = keyspace
         self.shard_number = shard_number  # where in ``KeyTable.shard_at`` the key's dict is
         self.record = record  # the key's encoded version, expiry and value, or MISSING
         self.kind = kind
-        self.parts = parts  # the collection's stored form, as contained in ``record``
+        self.parts = parts  # the encoded collection: the value in ``record``, split into its parts
         self.collection = collection
         self.expiry: ExpiryTime | None = None
         if record and record[0] & EXPIRES:
             self.expiry = unpack_expiring_header(record)[1]
-        # The key's ``version_hash_multiplier``, which is needed to update the key's hash. It is 0
-        # until the first write computes it.
+        # Each key contributes a checksum to the state hash, in which its version is multiplied by
+        # this number (``version_hash_multiplier``). It is 0 until the first write computes it.
         self._weight = 0
 
     def _decode_hash_terms(self, key: bytes) -> None:
@@ -97,10 +99,10 @@ class OpenKey:
         self._crc = crc32(self._data, weight)
 
     def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
-        """Encode the key's new version and value into ``record``, and return how its hash changes.
+        """Encode the key's new version and value into ``record``.
 
-        ``parts`` is the collection's new stored form. Pass None for ``version`` or ``parts`` to
-        leave it unchanged.
+        ``parts`` is the new value, an encoded collection. Pass None for ``version`` or ``parts`` to
+        leave it unchanged. Returns the amount to add to the database's checksum.
         """
         if not self._weight:
             self._decode_hash_terms(key)
@@ -120,9 +122,10 @@ class OpenKey:
         return change
 
     def mark_deleted(self) -> None:
-        """Record that the key was deleted, but keep its empty collection cached.
+        """Record that the key was deleted. This cache entry stays, with an empty collection.
 
-        A list that serves as a job queue is deleted whenever it runs empty, and soon created again.
+        That helps job queues: their list is deleted whenever it runs empty, and is soon created
+        again.
         """
         self.record, self.expiry, self.parts = MISSING, None, self.kind.empty
         self._version = self._crc = 0

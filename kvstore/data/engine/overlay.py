@@ -56,8 +56,8 @@ class _OverlayKeyspace(Keyspace):
         super().__init__(context, base.number, databases, blocks)
         self.overheads, self.memory_bytes = base.overheads, base.memory_bytes
         self._inline_bytes_max, self._record_hash = base._inline_bytes_max, base._record_hash
-        # The real database. It is None after a FLUSHDB on this copy, so that no more keys are
-        # copied.
+        # The real database, from which keys are copied on first use. A FLUSHDB on this scratch
+        # database sets it to None, so that the flushed keys don't come back.
         self._base: Keyspace | None = base
         # The keys that were already looked up in the real database, whether or not they existed.
         self._copied: set[bytes] = set()

@@ -115,10 +115,11 @@ class PagedList(Sequence[_T]):
         self._replace_pages(first, end, self._cut(joined))
 
     def _shift_starts(self, number: int, growth: int) -> None:
-        """Update ``_starts`` after page ``number`` has grown by ``growth`` items.
+        """Update ``_starts``, the pages' offsets, after page ``number`` grew by ``growth`` items.
 
-        Only the differences between the starts matter. So either lower the starts up to this page,
-        or raise those after it, whichever changes fewer numbers.
+        The obvious way is to add ``growth`` to the offsets of all later pages. But only differences
+        between offsets matter, so subtracting it from all other offsets works too. This method
+        picks the way that changes fewer numbers.
         """
         starts, after = self._starts, number + 1
         if 2 * after <= len(starts):

@@ -41,9 +41,9 @@ class DeterministicRng:
         The seed depends on the revision, which all commands of a transaction or script share. So
         each call also advances a counter, to give each SPOP a different seed.
 
-        Call this only if the SPOP will remove something. A script's commands that change nothing
-        are left out of the log. They would advance the counter where the script runs, but not where
-        its log entry is applied.
+        Call this only if the SPOP will remove something. A script runs once, and only its commands
+        that changed something are logged and applied. If an SPOP without effect advanced the
+        counter, later SPOPs would pick other members when applied than the script saw.
         """
         seed = crc32(b"%d %d %b" % (context.next_revision, length, key))
         if context.level < DRAWS_LEVEL:
@@ -88,7 +88,7 @@ def random_ranks_for_read(keys: Keyspace, length: int, count: int | None) -> lis
     """
     count = 1 if count is None else count
     drawn_count = 0 if count >= length else abs(count)
-    # Check the limit on a read's work before drawing, because even the drawing could hold the store
-    # lock for too long.
+    # Count the work before generating the random indexes, because generating very many of them
+    # could itself hold the store lock for too long.
     keys.blocks.charge_read(drawn_count)
     return DeterministicRng.for_read(keys.context).sample_ranks(length, count)
