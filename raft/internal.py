@@ -22,7 +22,7 @@ from raft.util.histogram import LatencyHistogram
 
 
 class CommitProgress(NamedTuple):
-    """A consistent view of how far the log is committed, overall and within given terms."""
+    """A consistent snapshot of the current term, and of the last committed entry of some terms."""
 
     term: int  # the current term
     committed_term: int  # the term of the last committed entry
@@ -49,8 +49,8 @@ class InternalApi:
     def pause_cron_if(self, may_pause: Callable[[float], bool]) -> None:
         """Let an idle leader call the application's ``cron`` less often.
 
-        Before a pause, the node calls ``may_pause(seconds)``. That must return True only if
-        ``cron`` would have nothing to propose for so long.
+        To skip ``cron`` for some seconds, the node first asks ``may_pause(seconds)``. That function
+        must return True only if ``cron`` would propose nothing during those seconds.
         """
         self._driver.idleness.may_pause_cron = may_pause
 
@@ -108,7 +108,7 @@ class InternalApi:
         return self._driver.machine.level
 
     def availability(self) -> Availability:
-        """Whether clients should stay with this node. It never waits."""
+        """Whether this node is serving, waiting for an election, or unavailable. Does not block."""
         return availability(self._driver)
 
     # ---- Requests that the application sends to the leader itself ----
@@ -167,7 +167,7 @@ class InternalApi:
 
     @property
     def is_disk_stuck(self) -> bool:
-        """Whether the disk takes no writes, so that this node neither acknowledges nor votes."""
+        """Whether disk writes hang or fail. The node then can't acknowledge entries or vote."""
         return self._driver.disk_health.is_stuck
 
     @property

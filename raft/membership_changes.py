@@ -64,7 +64,7 @@ class MembershipChanger:
         self._forward = forward
         self._auth = auth
         self._changes = {"add": self._add, "remove": self._remove}
-        # A change may wait as long as a write does.
+        # A membership change has the same timeout as a write.
         self._timeout_s = 2 * node.config.election_timeout_max_s
 
     def change(self, what: str, argument: str) -> None:
@@ -98,7 +98,8 @@ class MembershipChanger:
             failure = parse_json(answer)
         except ConnectionRefusedError as error:
             raise NoLeaderError(f"the leader {leader.node_id} has exited; try again") from error
-        # The two nodes may have different secrets while the cluster's secret is being changed.
+        # The leader has a different cluster secret, as can happen while the secret is being
+        # rotated. Forwarding is impossible then, so redirect the caller to the leader.
         except PeerAuthError as error:
             raise NotLeaderError(leader) from error
         except (OSError, FrameError, ValueError) as error:
@@ -181,8 +182,8 @@ class MembershipChanger:
                 )
             time.sleep(TICK_S)
         if not before.is_voter(member_id):
-            # The other voters can commit the new member's promotion without it. So it may be a
-            # voter by now and still lack entries. Wait until it has them.
+            # The other voters can commit the promotion on their own, so the new member may be a
+            # voter and still lack entries. Wait until it has caught up.
             self._wait_for_replication(member_id, until_s)
 
     def _wait_for_replication(self, member_id: MemberId, until_s: float) -> None:

@@ -68,10 +68,13 @@ class Replica:
     minority, and a power failure of all. Three nodes tolerate one failure, five tolerate two. Every
     method can be called from any thread, but not from a method of the ``State``.
 
-    Every node accepts calls. One of them, the *leader*, orders them. If it dies, another one leads
-    within a second. If it hangs or is partitioned, that takes one or two seconds while calls wait,
-    and otherwise the election timeout of ``NodeConfig``. Calls wait meanwhile, for at most twice the
-    longest election timeout. Long commands also wait for each other.
+    Every node accepts calls. One of them, the *leader*, orders them. If the leader dies, another
+    node takes over within a second. If it hangs or is partitioned, the failover takes one or two
+    seconds in a cluster that is in use. In an idle cluster it takes the election timeout of
+    ``NodeConfig``.
+
+    During a failover, calls wait for at most twice the longest election timeout. Long commands also
+    wait for each other.
     """
 
     def __init__(
@@ -200,8 +203,8 @@ class Replica:
         try:
             self._join(cluster_id)
         except OSError as error:
-            # Joining has failed with a disk error, which is fatal. If it were passed on, the
-            # listener would take it for a broken connection and carry on.
+            # A disk error while joining is fatal. Don't let it propagate: the listener would
+            # mistake the OSError for a broken connection and carry on.
             self._fail(error)
 
     def _join(self, cluster_id: str) -> None:
@@ -250,8 +253,8 @@ class Replica:
         with self._closing:
             with self._lock:
                 self._is_closed = True
-                # Keep ``_node`` set until the end, so that a fatal error during the close can abort
-                # it.
+                # Don't clear ``_node`` yet. If a fatal error occurs while closing, its handler
+                # needs ``_node`` to abort the node.
                 node = self._node
             self._has_joined.set()
             try:
@@ -353,8 +356,9 @@ class Replica:
         with self._use_running_node() as node:
             self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                # The members may already have agreed on a protocol that allows forwarding, in an
-                # entry that this node has not applied yet. So catch up before deciding.
+                # The applied state says that some member is too old for forwarded writes. That may
+                # be out of date, if this node has not yet applied the entry that raised the
+                # protocol version. So catch up, and check again below.
                 node.read_barrier(forward_to_leader=True)
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
@@ -467,7 +471,8 @@ def _make_peer_auth(
     if tls is not None and tls.authority is None:
         raise ValueError("TLS needs the authority that has signed the nodes' certificates")
     # A node without a secret uses the empty string as its secret. Admin requests, such as a
-    # forwarded membership change, always need authentication, and two such nodes can then pass it.
+    # forwarded membership change, always need authentication. This way, nodes without secrets can
+    # still authenticate to each other.
     known = [each.encode() for each in secrets]
     return PeerAuth(
         lambda: known,

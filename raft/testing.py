@@ -77,7 +77,7 @@ class Network:
         self._connections: dict[frozenset[str], WeakSet[socket.socket]] = {}  # by pair of hosts
 
     def host(self, name: str) -> _MemoryTransport:
-        """The transport for a node whose address begins with this name."""
+        """Return the in-memory transport for the node with the host name ``name``."""
         return _MemoryTransport(self, name)
 
     def cut(self, one: str, other: str) -> None:
@@ -160,7 +160,7 @@ class Cluster(Generic[S]):
         return replica.status().voters == len(self._numbers) and replica.read(lambda: True)
 
     def start(self, number: int) -> Replica:
-        """Start a node that was stopped or has crashed, with a new state and its old directory."""
+        """Restart a stopped or crashed node. It recovers from its files into a new ``State``."""
         host, state = _host(number), self._make_state()
         self.replicas[number] = replica = Replica(
             self._directory / host,

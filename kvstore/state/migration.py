@@ -1,8 +1,10 @@
 """The replicated state of a migration of all keys to another store.
 
-A system key records the progress. First, writes are paused until a deadline. Then either the writes
-resume, or the key records that the other store has the data from now on. ``KeyValueStore`` checks
-this state for each entry, so it takes effect at the same log index on every node, even if the
+A migration first pauses writes until a deadline. It is then either abandoned, and writes resume, or
+completed, and the other store owns the keys.
+
+The current phase is stored in a system key (replicated cluster metadata). ``KeyValueStore`` checks
+the phase for each log entry, so a new phase begins at the same log index on every node, even if the
 leader changes.
 """
 
@@ -19,7 +21,10 @@ MIGRATION_KEY: Final = b"handover"  # the name of the system key
 
 
 class WritesPausedError(StaleAdmissionError):
-    """A write was not executed because of a migration. Clients see this only if the pause is long."""
+    """A write was not executed, because writes are paused while the keys move to another store.
+
+    Clients see this error only if that pause is long.
+    """
 
     def __init__(self) -> None:
         super().__init__("writes stop for a moment, while all keys move to another store")
@@ -52,7 +57,10 @@ class MigrationState(NamedTuple):
 
     @property
     def error(self) -> KVError:
-        """The error for a write, and also for a read if the migration ``is_done``."""
+        """The error for a refused command: "writes are paused", or "the keys have moved".
+
+        During the migration only writes are refused. Once it is complete, reads are refused too.
+        """
         if not self.is_done:
             return WritesPausedError()
         return MovedAwayError([(shard.last, str(shard.master)) for shard in self.shards])

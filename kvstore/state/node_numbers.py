@@ -20,11 +20,12 @@ from raft.util.json_input import parse_json
 NODE_NUMBERS_MAX: Final = 256
 
 
-@lru_cache(maxsize=1)  # cached because every new connection needs the numbers
+@lru_cache(maxsize=1)  # cached, because every new connection needs this node's number
 def decode_node_numbers(text: bytes | None) -> Mapping[MemberId, int]:
-    """Decode the system key that gives each member a small number, for use in client ids.
+    """Decode the stored JSON that maps each member to a small number, used in client ids.
 
-    The order matters: the numbers of removed members are reused from the front.
+    Keep the mapping's order. Removed members stay in it, and the first one listed is the first
+    whose number is reused.
     """
     numbers: Mapping[MemberId, int] = parse_json(text or b"{}")
     return numbers
@@ -37,11 +38,15 @@ def encode_node_numbers(numbers: Mapping[MemberId, int]) -> bytes:
 def assign_node_numbers(
     numbers: Mapping[MemberId, int], members: Set[MemberId]
 ) -> Mapping[MemberId, int]:
-    """Add a number for each member that has none. If they run out, some members get none."""
+    """Return ``numbers``, extended with a node number for each member that has none.
+
+    There are only NODE_NUMBERS_MAX numbers, so members beyond that many get none.
+    """
     newcomers = sorted(members - numbers.keys())
     if not newcomers:
         return numbers
-    # Move former members to the front. The sort is stable, so the one that left first stays first.
+    # Sort removed members before current ones, because the loop below reuses the number of the
+    # first entry. The sort is stable, so removed members stay in the order in which they left.
     changed = dict(sorted(numbers.items(), key=lambda each: each[0] in members))
     for newcomer in newcomers:
         number = len(changed)

@@ -13,7 +13,7 @@ PAUSE_KEY: Final = b"client pause"  # the name of the system key
 
 
 class Pause(NamedTuple):
-    """A CLIENT PAUSE, decoded from its system key. The key is not deleted when the pause ends."""
+    """The cluster's latest CLIENT PAUSE. It may be over already, so check ``ends_ms``."""
 
     ends_ms: int = 0  # in cluster time
     only_writes: bool = True

@@ -16,24 +16,28 @@ from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.replies import Argv
 
-# Key versions don't cover these reads. SORT can read keys that it does not name. The others read
-# consumer groups, whose changes don't change the key's version.
+# The replies of these commands can change while the versions of the keys in their arguments stay
+# the same. SORT can read other keys too. XINFO and XPENDING read consumer groups, which change
+# without changing the stream's version.
 _BEYOND_VERSIONS: Final = frozenset(("SORT", "SORT_RO", "XINFO", "XPENDING"))
 
 
 def versions_digest(context: ExecutionContext, keys: Keyspace, argv: Argv) -> bytes | None:
-    """A digest of the versions of a read's keys; None if its reply may depend on anything else."""
+    """Hash the versions of the keys that a read command names, to detect later changes.
+
+    Returns None if the command's reply could change even though those versions stay the same.
+    """
     spec = SPECS_BY_NAME.get(argv[0].upper())
     if spec is None or "read" not in spec.flags or spec.name in _BEYOND_VERSIONS:
         return None
-    # Treat expired keys as missing, but don't delete them. Not every node computes this digest, so
-    # a deletion here would make the nodes' states differ.
+    # Treat expired keys as missing, but don't delete them. This function does not run on every
+    # node, so a deletion here would make the nodes' states differ.
     if_expired, context.if_expired = context.if_expired, "hide"
     try:
         versions = [keys.get(key) is not None and keys.version(key) for key in keys_of(spec, argv)]
     finally:
         context.if_expired = if_expired
-    # Include the count of SWAPDBs. One transaction can give keys of the same name in two databases
-    # the same version, so the versions alone would not reveal a swap.
+    # Include the number of SWAPDBs so far, because versions alone can miss a swap. For example, if
+    # one transaction sets ``k`` in databases 0 and 1, both keys get the same version.
     text = repr((versions, context.swap_count))
     return blake2b(text.encode(), digest_size=16).digest() if versions else None

@@ -22,15 +22,19 @@ from bisect import bisect_right
 from typing import Final, NamedTuple
 from zlib import crc32
 
-# This system key exists while there is a replication stream for Redis replicas, and holds the
-# stream's id. To put a heartbeat (a PING) into the stream, a node writes the key again. It then
-# adds its own offset and checksum as of the previous heartbeat, for the other nodes to compare.
+# The system key that controls the replication stream for Redis replicas. It holds the stream's id,
+# and exists only while the stream does.
+#
+# Writing "id offset checksum" to this key makes every node append a PING to its copy of the stream.
+# The offset and checksum are the writer's at the previous PING, so that each node can verify its
+# copy.
 REPLICA_STREAM: Final = b"replica stream"
 
 PING: Final = b"*1\r\n$4\r\nPING\r\n"
 BLOCK_BYTES: Final = 64 * 1024
-# The size of the backlog for replicas that reconnect, and how far an attached replica may fall
-# behind. The second number is Redis' default output buffer limit for replicas.
+# BACKLOG_BYTES_MAX is the size of the backlog for replicas that reconnect. PENDING_BYTES_MAX is how
+# far a connected replica may fall behind; it equals Redis' default output buffer limit for
+# replicas.
 BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 SAVED_BYTES_MAX: Final = 1024 * 1024
@@ -48,12 +52,12 @@ class StreamOffsetChecksum(NamedTuple):
 
 
 class SavedStream(NamedTuple):
-    """A stream as it is saved with the state."""
+    """The replication stream for Redis replicas, in the form in which it is saved to disk."""
 
     stream_id: bytes
     end: StreamOffsetChecksum
-    beat: StreamOffsetChecksum  # the offset and checksum just before the stream's last PING
-    tail: bytes  # the last bytes
+    beat: StreamOffsetChecksum  # the offset and checksum just before the last heartbeat PING
+    tail: bytes  # the newest bytes of the backlog, at most SAVED_BYTES_MAX
 
 
 class ReplicaStream:
@@ -61,14 +65,16 @@ class ReplicaStream:
 
     def __init__(self, stream_id: bytes) -> None:
         self.id = stream_id
-        # Set if this stream differs from another node's, or if a write could not be added to it.
+        # Set if this node's copy of the replication stream differs from another node's copy, or if
+        # a write could not be appended to it.
         self.is_invalid = False
         self.backlog_bytes_max = BACKLOG_BYTES_MAX  # more is kept while a replica is behind
         self._pending_bytes_max = PENDING_BYTES_MAX
         # Guards the fields below. It is never held during I/O.
         self._lock = threading.Lock()
         self._end = self._beat = StreamOffsetChecksum()
-        # The closed blocks, the offset of each, and the data of the block that is still open.
+        # The backlog. New data collects in ``_open``, and is later joined into one item of
+        # ``_blocks``. ``_starts`` has the replication offset at which each block begins.
         self._blocks: list[bytes] = []
         self._starts: list[int] = []
         self._open: list[bytes] = []
@@ -78,7 +84,7 @@ class ReplicaStream:
 
     @classmethod
     def load(cls, saved: SavedStream) -> ReplicaStream:
-        """The stream of a saved state."""
+        """Rebuild a replication stream from the result of ``save``."""
         stream = cls(saved.stream_id)
         stream._end, stream._beat = saved.end, saved.beat
         stream._open_start = saved.end.offset
@@ -88,7 +94,7 @@ class ReplicaStream:
         return stream
 
     def save(self) -> SavedStream:
-        """Return the stream's offset, checksum and last bytes, to be saved with the state."""
+        """Return the replication offset, checksum and newest backlog bytes, for saving to disk."""
         with self._lock:
             start = max(self._end.offset - SAVED_BYTES_MAX, self._backlog_start_offset)
             return SavedStream(self.id, self._end, self._beat, self._read(start, SAVED_BYTES_MAX))
@@ -112,10 +118,10 @@ class ReplicaStream:
 
     @property
     def mark_before_last_heartbeat(self) -> StreamOffsetChecksum:
-        """The stream's offset and checksum just before its last heartbeat (a PING).
+        """The replication offset and checksum just before the latest heartbeat PING was appended.
 
-        Each heartbeat stores a new object here, so callers can use ``is`` to detect a new
-        heartbeat.
+        To detect a new heartbeat, compare the result with an earlier one by ``is``: every heartbeat
+        yields a different object.
         """
         return self._beat
 
@@ -131,10 +137,10 @@ class ReplicaStream:
                 self._close_block()
 
     def append_heartbeat(self, mark: StreamOffsetChecksum | None) -> None:
-        """Append a PING, and check that this node's stream equals that of the PING's proposer.
+        """Append a PING to the replication stream, and verify this node's copy of the stream.
 
-        ``mark`` is the proposer's offset and checksum just before the previous PING. If this node
-        had another offset or checksum there, its stream is marked as invalid.
+        Every node notes its offset and checksum at each PING. ``mark`` is what the proposing node
+        noted at the previous PING. If this node noted something else, ``is_invalid`` is set.
         """
         self.is_invalid |= mark is not None and mark != self._beat
         self._beat = self._end
@@ -198,11 +204,12 @@ class ReplicaStream:
 
 
 def updated_stream(stream: ReplicaStream | None, text: bytes) -> ReplicaStream | None:
-    """Apply a write of ``text`` to the system key REPLICA_STREAM, and return the resulting stream.
+    """Return the replication stream after the key REPLICA_STREAM has been set to ``text``.
 
-    An empty text ends the stream, and "id" begins a new one. "id offset checksum" appends a
-    heartbeat (a PING). A node that has no stream ignores heartbeats: it can't join a stream midway,
-    because it does not know the current offset.
+    - An empty text ends the stream, so the result is None.
+    - "<id>" begins a new stream with that replication id.
+    - "<id> <offset> <checksum>" appends a heartbeat PING. A node that has no stream ignores this:
+      it can't join midway, because it does not know the current offset.
     """
     stream_id, *mark = text.split() or [b""]
     if mark and stream is not None:

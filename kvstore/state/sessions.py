@@ -61,40 +61,48 @@ SESSION_TTL_MS: Final = 3_600_000
 # Over either limit, the least recently used session is closed.
 SESSIONS_MAX: Final = 10_000
 SESSIONS_BYTES_MAX: Final = 64 * 1024 * 1024
-# Limits for one session. SERIALS_MAX limits how many writes a client may be ahead of the oldest one
-# whose reply it still lacks. ANSWERS_BYTES_MAX limits the memory of the cached replies.
+# Limits for one session. While a client still lacks the reply to its write number N, it may send
+# writes only up to about number N + SERIALS_MAX. ANSWERS_BYTES_MAX limits the memory of the cached
+# replies.
 SERIALS_MAX: Final = 4096
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
-# The memory that a session and an answer use in addition to the answer's bytes. These numbers are
-# calibrated against the resident memory.
+# The fixed memory overhead of each session, and of each cached reply. Both were calibrated against
+# the process's resident memory.
 SESSION_OVERHEAD_BYTES: Final = 440
 REPLY_OVERHEAD_BYTES: Final = 90
 
 _NEVER_MS: Final = 2**63
-# An answer is kept as one byte string. It begins with the session id, the serial, the session's new
-# first_unanswered, and the write's log position and timestamp. From level 4 on, the write's
-# revision and a digest of the command follow. Last comes the reply in RESP3, unless it is too large
-# to keep.
+# A cached reply (an *answer*) is one byte string, with these fields in order:
 #
-# The CRC of these bytes is added to the state hash. Every write in a session needs this hash, and a
-# CRC detects bugs and bad disks in a quarter of the time of a cryptographic hash.
+# - the session id, and the write's sequence number in the session (its *serial*);
+# - the lowest serial whose reply the client still lacks (``first_unanswered``);
+# - the write's log position and timestamp;
+# - from cluster level 4 (version 0.4.0) on, the write's revision and a checksum of the command;
+# - the reply in RESP3, unless it is too large to keep.
+#
+# The CRC of this string is added to the state hash. A CRC is used because it is computed for every
+# write: it detects bugs and bad disks in a quarter of the time of a cryptographic hash.
 _REPLY_HEADER = struct.Struct(">QQQQQ")
 _REVISION_AND_DIGEST = struct.Struct(">QI")
 _pack_reply = _REPLY_HEADER.pack
 _pack_revision_and_digest = _REVISION_AND_DIGEST.pack
 _pack_session = struct.Struct(">QQ").pack
-# A saved session begins with the timestamp of the entry that opened it. From level 4 on, the log
-# position of the opening follows. Then come the answers in order, each preceded by its length.
+# The format of a session on disk:
+#
+# - the timestamp of its SESSION OPEN;
+# - from cluster level 4 (version 0.4.0) on, the log position of that SESSION OPEN;
+# - its cached replies in order, each preceded by its length.
 _OPENED = struct.Struct(">Q")
 _OPENED_AT = struct.Struct(">QQ")
 _LENGTH = struct.Struct(">I")
 
 
 class ClientSession:
-    """One client's session: the cached answers to its executed writes.
+    """One client's session: the cached replies to its writes, for answering retries.
 
-    Invariants: ``used_ms`` and ``first_unanswered`` equal the values stored in the newest answer,
-    and no answer has a serial below ``first_unanswered``.
+    The client numbers its writes with *serials*. ``first_unanswered`` is the lowest serial whose
+    reply the client still lacks, and no reply below that serial is cached. Each cached reply
+    records ``used_ms`` and ``first_unanswered``, and the two fields always match the newest record.
     """
 
     __slots__ = (
@@ -107,17 +115,17 @@ class ClientSession:
         self, session_id: int, opened_position: int, opened_ms: int, *, keeps_digests: bool
     ) -> None:
         self.id = session_id
-        # Whether each cached reply is stored with the write's revision, and with a checksum of the
-        # command that reveals a reused serial. False only at cluster level 1, which has an older
-        # format.
+        # Whether each cached reply also stores the write's revision and a checksum of its command.
+        # The checksum detects a client that sends two different commands under one sequence number.
+        # False only in the format of version 0.1.0 (cluster level 1).
         self.keeps_digests = keeps_digests
         self.hash = crc32(_pack_session(session_id, opened_ms))
         self.opened_position = opened_position  # the log position of the SESSION OPEN
         self.opened_ms = opened_ms
         self.used_ms = opened_ms  # timestamp of the last answer
         self.first_unanswered = 1
-        self.last_serial = 0  # the highest serial that was executed
-        self.answers: dict[int, bytes] = {}  # by serial, in the order of the log
+        self.last_serial = 0  # the highest sequence number among the executed writes
+        self.answers: dict[int, bytes] = {}  # a write's sequence number -> its reply; in log order
         # The total size of the cached replies, and the sum of their CRCs for the state hash.
         self.answers_bytes = 0
         self.answers_hash = 0
@@ -166,7 +174,7 @@ class ClientSession:
         return log_position
 
     def add(self, serial: int, answer: bytes) -> None:
-        """Keep one more answer."""
+        """Cache the encoded reply to the write with the sequence number ``serial``."""
         self.answers[serial] = answer
         self.answers_bytes += REPLY_OVERHEAD_BYTES + len(answer)
         self.answers_hash += crc32(answer)
@@ -186,11 +194,11 @@ class ClientSession:
     def cached_reply(
         self, serial: int, first_unanswered: int, digest: int
     ) -> DeduplicatedReply | None:
-        """Return the cached answer if ``serial`` was executed before, and None if it is new.
+        """Return the cached reply if write number ``serial`` has already run, or None if it is new.
 
-        Raises AnswerForgottenError if the answer is no longer kept, and SerialReusedError if the
-        serial was used for another command. Raises BusyError if too many serials are unanswered;
-        the write may then be sent again later.
+        Raises AnswerForgottenError if the reply is no longer cached, and SerialReusedError if a
+        different command ran under that number. Raises BusyError if the client has too many replies
+        outstanding; it may resend the write later.
         """
         answer = self.answers.get(serial)
         if answer is not None:
@@ -222,10 +230,10 @@ class ClientSession:
 
 
 def _as_resp2_lists(reply: Reply) -> Reply:
-    """Convert pairs and maps in a reply to the lists that RESP2 uses for them.
+    """Convert a cached RESP3 reply to the plain lists that RESP2 would use.
 
-    Replies are cached in RESP3, but the client library speaks RESP2, and must get the same shape
-    from the cache. In RESP2, pairs are one flat list, and a reply by key (as of XREAD) is a list of
+    The client library speaks RESP2, and a retry must return the same shape as the first attempt. So
+    ``Pairs`` become one flat list, and a map (such as XREAD's reply) becomes a list of [key, value]
     pairs.
     """
     if isinstance(reply, Pairs):
@@ -239,20 +247,21 @@ class ClientSessions:
     """The session table, in order of last use."""
 
     def __init__(self) -> None:
-        # Whether new sessions store a checksum of each command with its reply, to detect a serial
-        # that is reused for another command. True from cluster level 4 on. It changes only while
-        # there are no sessions.
+        # Whether new sessions store a checksum of each command, to detect two different commands
+        # sent under one sequence number. True from cluster level 4 (version 0.4.0) on. The flag
+        # changes only while there are no sessions.
         self.keep_digests = False
-        # Whether a reply that is a list is cached even if it exceeds ANSWERS_BYTES_MAX. Nodes below
-        # cluster level 6 do that, and all nodes must cache the same replies. At those levels, the
-        # only write that returns a list is EXEC.
+        # Whether a list reply is cached even if it exceeds ANSWERS_BYTES_MAX. Versions before 0.5.0
+        # (cluster level 6) cache such replies, and all nodes must cache the same ones. In those
+        # versions, only EXEC both writes and returns a list.
         self.keep_long_lists = True
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self.dirty: DirtyTracker[int] = DirtyTracker(Table.SESSION)
         self._sessions: OrderedDict[int, ClientSession] = OrderedDict()
-        # Batch sessions have their own hash and limits, but are saved in the same table.
+        # The sessions of ONCE BATCH. They have their own hash and limits, but on disk they share a
+        # table with the ordinary sessions.
         self.batches = BatchSessions(self.dirty)
 
     def __len__(self) -> int:
@@ -358,8 +367,8 @@ class ClientSessions:
         return session
 
     def _evict_oldest(self) -> None:
-        # The session in use is the newest. It is never evicted, because one session alone is far
-        # below the limits.
+        # This loop never evicts the session that is in use. That session would be the last to go,
+        # and a single session can't exceed the limits.
         while len(self._sessions) > SESSIONS_MAX or self.memory_bytes > SESSIONS_BYTES_MAX:
             self.close(self._oldest().id)
 
@@ -369,7 +378,7 @@ class ClientSessions:
     # ---- To the disk and back ----
 
     def row(self, session_id: int) -> SessionRow | None:
-        """Return the row to save for a session, or None if there is no such session."""
+        """Return (id, serialized session) for saving to disk, or None if the id is unknown."""
         if session_id >= FLOOR_ROW:
             return self.batches.row(session_id)
         session = self._sessions.get(session_id)
@@ -377,7 +386,7 @@ class ClientSessions:
 
     @property
     def rows_bytes(self) -> int:
-        """The memory used by all sessions, including the batch sessions in ``batches``."""
+        """The memory used by the ordinary sessions and the ONCE BATCH sessions together."""
         return self.memory_bytes + self.batches.memory_bytes
 
     def _touch(self, session: ClientSession) -> None:
@@ -389,9 +398,9 @@ class ClientSessions:
         return self.dirty.begin_flush(self.row, self.rows_bytes)
 
     def load(self, rows: Iterable[SessionRow]) -> None:
-        """Fill an empty table with the rows that ``row`` returned.
+        """Restore saved sessions into this empty table. Each item is a result of ``row()``.
 
-        Raises ValueError or struct.error for other bytes.
+        Raises ValueError or struct.error if an item is malformed.
         """
         rows = [*rows]
         self.batches.load(row for row in rows if row[0] >= FLOOR_ROW)
@@ -409,13 +418,13 @@ class ClientSessions:
         self.dirty.clean_bytes = self.rows_bytes
 
     def recompute_hash(self) -> int:
-        """Recompute ``hash`` from the answers themselves, to verify it."""
+        """Compute the sessions' hash from scratch, to verify the running total in ``hash``."""
         sessions = self._sessions.values()
         return sum(s.hash + sum(map(crc32, s.answers.values())) for s in sessions)
 
 
 def _digest(argv: Argv) -> int:
-    """A checksum of a command. The lengths make ``a bc`` differ from ``ab c``."""
+    """Checksum a command. Argument lengths are included, so ``a bc`` differs from ``ab c``."""
     digest = crc32(argv[0].upper(), len(argv))  # the name may come in any case
     for arg in argv[1:]:
         digest = crc32(arg, digest + len(arg) & 0xFFFFFFFF)

@@ -21,15 +21,16 @@ from kvstore.data.engine.value_types import Value
 
 # The prefix of a user's ACL rules (``kvstore/access/users.py``).
 USER: Final = b"user "
-# This prefix, followed by a user's name, holds that user's line of an ACL file as it was last
-# imported. It shows whether the file was edited since (``kvstore/access/file_users.py``).
+# The key "file user <name>" holds the user's line from the ACL file, as last imported. Comparing it
+# with the file shows whether the line was edited since (``kvstore/access/file_users.py``).
 FILE_USER: Final = b"file user "
-# The rules that the ``default`` user had when the cluster was upgraded to PASSWORD_SOURCES_LEVEL.
-# Older versions may have copied a node's own passwords into them
-# (``kvstore/access/copied_passwords.py``). Unset if no user had changed since the bootstrap.
+# The ``default`` user's ACL rules at the time of the upgrade to 0.10.0. They are kept to find
+# passwords that older versions copied from a node's configuration into that user
+# (``kvstore/access/copied_passwords.py``). The key is absent if no ACL user had ever been changed
+# before the upgrade.
 OLD_DEFAULT_USER: Final = b"old default user"
-# This key is rewritten whenever an ACL user changes, from ACL_REVISION_LEVEL on. Its value does not
-# matter. Its version tells at which revision a user last changed.
+# This key is rewritten whenever an ACL user changes, so the key's own version tells when the ACL
+# last changed. Its value does not matter. It exists from ACL_REVISION_LEVEL on.
 ACL_REVISION: Final = b"acl revision"
 # Set once members must prove to each other that they know the cluster's shared secret
 # (``raft/transport/peer_auth.py``).
@@ -38,10 +39,10 @@ PEER_AUTH_REQUIRED: Final = b"proofs needed"
 LIBRARIES: Final = b"libraries"
 # The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).
 SCRIPT: Final = b"script "
-# Changes with each SCRIPT FLUSH.
+# This key is rewritten by each SCRIPT FLUSH.
 SCRIPTS_FLUSHED: Final = b"scripts flushed"
 # Set once any client has used FOLLOW, which streams the changes of keys. From then on, all nodes
-# keep a history of recent changes, so that such a client can resume at any of them.
+# keep a history of recent changes, so that a FOLLOW client can reconnect to any node and resume.
 CHANGES_KEPT: Final = b"changes kept"
 # The number of databases, if more than DATABASES. It never decreases.
 DATABASE_COUNT: Final = b"databases"
@@ -50,9 +51,11 @@ NODE_NUMBERS: Final = b"client places"
 # The settings that CONFIG SET has changed for all nodes
 # (``kvstore/server_commands/replicated_config.py``).
 SETTINGS: Final = b"settings"
-# The prefix of a script request that waits for the primary (``forwarded_script_entries.py``).
+# Each key with this prefix holds a script call that a secondary has forwarded, until the primary
+# has run it (``forwarded_script_entries.py``).
 SCRIPT_REQUEST: Final = b"job "
-# The prefix of an unacknowledged pop (``kvstore/state/unacked_pops.py``).
+# Each key with this prefix holds the undo record of a blocking pop, until the client confirms that
+# it got the element (``kvstore/state/unacked_pops.py``).
 DELIVERY: Final = b"delivery "
 
 
@@ -82,7 +85,7 @@ class SystemKeyspace(Keyspace):
         return text
 
     def version_of(self, name: bytes) -> int:
-        """The revision that set a key; 0 if it is not set."""
+        """Return the store's revision at the last write of this key, or 0 if the key is absent."""
         return self._current.get(name, (0, None))[0]
 
     # ---- Caller holds the store lock -------------------------------------------------------------

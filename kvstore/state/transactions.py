@@ -4,12 +4,14 @@ A transaction is a single command in the log, which makes it atomic:
 
     EXEC read_version  count (database key version)*  (argc command)*
 
-If the commands are the writes of a script, the read version identifies the state that the script
-ran on, and the EXEC does nothing on any other state. Otherwise it is "". The count is the number of
-watched keys, which must still have the given versions (0 means that the key must not exist). Each
-queued command is preceded by its argument count, and names its database and session in prefix
-arguments such as ``IN 3`` (``kvstore/state/entry_payload.py``). A queued command may itself be an
-EXEC, which is how the writes of several scripts are combined.
+- ``read_version`` is empty for a client's transaction. For the writes of a script, it identifies
+  the state that the script ran on. On any other state the EXEC does nothing.
+- ``count`` is the number of watched keys. Each must still have the given version, where 0 means
+  that the key must not exist.
+- Each queued command is preceded by its argument count. A command may begin with prefixes for its
+  database and session: ``IN 3 SET k v`` runs in database 3 (``kvstore/state/entry_payload.py``).
+
+A queued command may itself be an EXEC, which is how the writes of several scripts are combined.
 
 This module does no I/O. ``kvstore/execution/multi.py`` proposes an EXEC, and
 ``kvstore/state/store.py`` executes it.
@@ -104,7 +106,8 @@ class CommandQueue:
         if command.name == "SELECT":
             try:
                 self._database = self._check(parse_database(argv[1]))
-            # check now: the number of databases may grow before EXEC
+            # The database number is validated here and not at EXEC, because the number of databases
+            # may grow in between.
             except BadRequestError as error:
                 self.commands.append(without_traceback(error))
                 return
@@ -126,15 +129,15 @@ class ReadVersion(NamedTuple):
     """The version of the state that a script read. Its writes are valid only on that state."""
 
     revision: int
-    # The time at which the script ran. It is needed too, because a key can expire while the
-    # revision stays the same.
+    # The time at which the script ran. ``revision`` alone does not identify the state, because a
+    # key can expire without any write.
     now_ms: int
 
 
 class LoggedExec(NamedTuple):
     """A decoded EXEC from the log."""
 
-    read_version: ReadVersion | None  # the version that the state must have; None if any will do
+    read_version: ReadVersion | None  # for a script's writes: the state it ran on; otherwise None
     watched: Sequence[tuple[int, bytes, int]]  # database, key, version
     commands: Sequence[Write]
 
@@ -185,9 +188,9 @@ def decode_exec(argv: Argv) -> LoggedExec:
     if argv[2] != b"0":
         at += 3 * int(argv[2])
         watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
-    # If this node built the EXEC, it still has the list of commands and can skip decoding. But not
-    # if a command begins with IN, TAG or SESSION: decoding strips such a prefix, and this node must
-    # end up with the same commands as the nodes that decode.
+    # Shortcut: an EXEC that this node encoded still has its list of commands, so skip decoding.
+    # Don't take the shortcut if a command starts with one of the ENVELOPE_PREFIXES. The other nodes
+    # strip that prefix when they decode, and all nodes must get the same commands.
     if type(argv) is _EncodedExec and ENVELOPE_PREFIXES.isdisjoint(
         [command[0].upper() for _, command in argv.commands]
     ):

@@ -3,19 +3,28 @@
 A *delivery* is a blocking pop whose client has not yet confirmed that it got the element. The state
 keeps an *undo record* for each delivery, so that the element can be put back if the client is lost.
 
-    DELIVER name command...      run a blocking command, and record how to undo it
-    DELIVERED name...            the clients have received these elements: drop the undo records
-    UNREAD name undo...          only from nodes up to 0.8.0: record an acknowledged pop again
-    REQUEUE name                 undo the pop, unless it was already undone or acknowledged
-    ONCE ACK session batch       like DELIVERED, but sent by the client of a batch session
-    ONCE NACK session batch      the client could not pass the element on to the application:
-                                 undo the pop, even if it was acknowledged
-    UNACK session batch attempt pop-batch undo...
-                                 the client disconnected before it got the reply to its ACK: undo
-                                 the pop, unless the client has retried at another node
+Nodes write these commands to the log:
 
-The commands with ONCE come from clients that send their requests in numbered, retryable batches
-(``kvstore/state/batch_sessions.py``). They identify a pop by its session and batch.
+    DELIVER name command...
+        Run a blocking command, and store its undo record under the delivery's name.
+    DELIVERED name...
+        The clients have received these elements. Drop the undo records.
+    REQUEUE name
+        Put the element back, unless the pop was already undone or acknowledged.
+    UNREAD name undo...
+        Store the undo record of an acknowledged pop again. Only versions up to 0.8.0 write this.
+
+Some clients send their requests in numbered, retryable batches
+(``kvstore/state/batch_sessions.py``). They confirm a pop themselves, and identify it by its session
+and batch:
+
+    ONCE ACK session batch
+        The client has received the element. Drop the undo record.
+    ONCE NACK session batch
+        The client could not hand the element to the application. Put it back, even after an ACK.
+    UNACK session batch attempt pop-batch undo...
+        Written by the node if the client disconnects before it has the reply to its ACK. Put the
+        element back, unless the client has retried the ACK at another node.
 
 A delivery's name starts with the member and the process to which the client is connected. If that
 process is gone, the primary requeues its deliveries. ``kvstore/feeds/blocking/pop_acks.py``
@@ -57,26 +66,27 @@ def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
 
 
 def batch_suffix(session: int, batch: int) -> bytes:
-    """Return the suffix for a pop's name that says in which session and batch the client sent it.
+    """Return ":<session>:<batch>", which is appended to the id of a blocking pop.
 
-    ONCE ACK and ONCE NACK name only those two numbers, and find the pop by this suffix.
+    A client's ONCE ACK or ONCE NACK gives only the session and batch number of the pop, so the node
+    looks the pop up by this suffix.
     """
     return b":%d:%d" % (session, batch)
 
 
 def batch_of_delivery(name: bytes) -> tuple[int, int] | None:
-    """Parse the session and batch number from a pop's name; None if it has no ``batch_suffix``."""
+    """Parse the ":<session>:<batch>" at the end of a blocking pop's id; None if there is none."""
     _, *numbers = name.rpartition(b" ")[2].split(b":")
     return (int(numbers[0]), int(numbers[1])) if numbers else None
 
 
 def delivery_owner(name: bytes) -> DeliveryOwner:
-    """Parse the owner from a delivery's name."""
+    """Return the node process that serves a blocking pop, given the pop's ``delivery_name``."""
     return DeliveryOwner(*name.decode().rsplit(" ", 2)[:2])
 
 
 def encode_pop_undo_record(database: int, undo: Argv) -> bytes:
-    """Encode the undo record that the state keeps for a delivery."""
+    """Encode how to put a popped element back: its database number, and the command ``undo``."""
     return encode_argvs(0, [[b"%d" % database, *undo]])
 
 
@@ -97,7 +107,10 @@ class _Store(Protocol):
 
 
 class UnackedPopTable:
-    """The unacknowledged pops of a store. Each is a system key that holds its undo record."""
+    """The blocking pops whose clients have not yet confirmed that they got the element.
+
+    For each pop, a replicated system key holds the command that puts the element back.
+    """
 
     def __init__(self, store: _Store, system: SystemKeyspace, memory_guard: MemoryGuard) -> None:
         # A weak reference. A cycle would keep the store in memory after a snapshot has replaced it.
@@ -106,9 +119,11 @@ class UnackedPopTable:
         self._batches = store.sessions.batches
         self._system = system
         self._memory_guard = memory_guard
-        # The names of all deliveries. The store shares this dict, so it must never be replaced.
+        # The ids of all unacknowledged pops. The store holds a reference to this dict, so never
+        # replace it.
         self.names: dict[bytes, None] = {}
-        self._by_batch: dict[tuple[int, int], list[bytes]] = {}  # the names, by session and batch
+        # The ids of unacknowledged pops, by the (session id, batch number) of the client's request.
+        self._by_batch: dict[tuple[int, int], list[bytes]] = {}
 
     def commands(self) -> dict[bytes, CommandFunction]:
         return {
@@ -121,7 +136,7 @@ class UnackedPopTable:
         }
 
     def load(self) -> None:
-        """Rebuild the index of deliveries from the system keys, after those have been loaded."""
+        """Rebuild the in-memory lookup tables of unacknowledged pops, after the state is loaded."""
         for name in self._system.suffixes(DELIVERY):
             self._add_delivery(name)
 
@@ -138,7 +153,7 @@ class UnackedPopTable:
         return reply
 
     def _apply_unread(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNREAD: record a pop that its client has not confirmed yet, and how to undo it."""
+        """UNREAD: mark an earlier pop as unacknowledged, and store the command that undoes it."""
         name, undo = argv[1], argv[2:]
         self._system.set_keeping_revision(
             DELIVERY + name, encode_pop_undo_record(keys.number, undo)
@@ -147,7 +162,7 @@ class UnackedPopTable:
         return OK
 
     def _apply_delivered(self, keys: Keyspace, argv: Argv) -> Reply:
-        """DELIVERED: drop the undo records of these deliveries."""
+        """DELIVERED: forget the given pops, because their clients have received the elements."""
         for name in argv[1:]:
             if name in self.names:
                 del self.names[name]
@@ -171,21 +186,24 @@ class UnackedPopTable:
         raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNACK: put a popped element back, because its client disconnected during ONCE ACK.
+        """UNACK: put a popped element back, because its client disconnected while confirming it.
 
-        A client uses an element only after it has the reply to its ACK, so the element is put back
-        even if the ACK was applied. The reply that a retry of the ACK will get is set to 0, which
-        tells the client to pop again. It is set to 1 if the element could not be put back.
+        A client confirms a pop with ONCE ACK, and uses the element only after it has the reply.
+        This client never got that reply, so the element goes back even if the ACK was applied.
+
+        If the client retries the ACK, it gets 0, which means "pop again". If the element could not
+        be put back, it gets 1, which means "use the element".
         """
         session, batch, attempt, pop_batch = map(int, argv[1:5])
         batches, now_ms = self._batches, self._context.now_ms
-        # Treat UNACK as a second command in the batch that holds the ACK. The session then refuses
-        # it if it has run before, or if the client has already retried that batch at another node.
+        # Reuse the session's duplicate check, by treating UNACK as the command after the ACK in the
+        # same batch. So UNACK is refused if it has run before, or if the client has retried that
+        # batch at another node.
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
-        # Put the element back in this same command. A client whose retried ACK returns 0 pops again
-        # at once. If the element came back only later, the client would get the next one out of
-        # order.
+        # Put the element back now, not in a later log entry. When a retried ACK returns 0, the
+        # client pops again at once. If the element were not back by then, the client would get the
+        # following element first.
         if self._settle_pop(keys, session, pop_batch):
             self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
@@ -195,7 +213,7 @@ class UnackedPopTable:
         return 1
 
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
-        """REQUEUE: put a popped element back. Returns 0 if already put back or acknowledged."""
+        """REQUEUE: put a popped element back. Return 0 if the pop was undone or confirmed."""
         if argv[1] not in self.names:
             return 0
         self._requeue_delivery(keys, argv[1])
@@ -212,9 +230,9 @@ class UnackedPopTable:
         return [*self._by_batch.get((session, batch), ())]
 
     def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Mark the blocking pop in this batch as received by its client.
+        """Record that the client has received the element that it popped in ``session``, ``batch``.
 
-        Returns 1, or 0 if it is too late because the element was put back already.
+        Returns 1, or 0 if it is too late because the element was already returned to its key.
         """
         batches, names = self._batches, self._deliveries_of(session, batch)
         if not names:
@@ -223,18 +241,19 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", *names])
         batches.set_settled_pop(session, batch)
         if record and self._context.level >= NACK_LEVEL:
-            # Derive the size limit for undo records from the memory limit in the log entry. This
-            # node's own --max-memory may differ from the others', and all must keep the same
-            # records.
+            # All nodes must keep the same undo records, so they need the same size limit. Each log
+            # entry carries the proposer's memory limit. Use that, and not this node's own
+            # --max-memory, which may differ.
             limit = self._memory_guard.bytes_max
             bytes_max = kept_replies_bytes_max(limit) if limit else None
             batches.keep_undo_record(session, record, self._context.now_ms, bytes_max=bytes_max)
         return 1
 
     def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Put back the element that was popped in this batch, even if the pop was acknowledged.
+        """ONCE NACK: return a popped element to its key, even if the client has confirmed receipt.
 
-        Returns 1 if the element was put back, and 0 otherwise.
+        ``session`` and ``batch`` identify the pop. Returns 1 if the element was put back, and 0
+        otherwise.
         """
         if names := self._deliveries_of(session, batch):
             return int(self._requeue_delivery(keys, names[-1]))
@@ -244,9 +263,10 @@ class UnackedPopTable:
         )
 
     def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
-        """Put back the element of an acknowledged pop, and return whether that was possible.
+        """Put back an element whose receipt the client has confirmed. Return True on success.
 
-        The session's undo record is discarded either way, so a later ONCE NACK does nothing.
+        Either way, the session forgets how to undo this pop, so the client can't put the element
+        back a second time.
         """
         is_undone = self._undo_pop(database, undo)
         self._batches.set_settled_pop(session, 0 if is_undone else batch)
@@ -262,8 +282,9 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", name])
         is_undone = self._undo_pop(*decode_pop_undo_record(text))
         if not is_undone and (batch := batch_of_delivery(name)):
-            # The element could not be put back, so mark the pop as final. The client's ONCE ACK
-            # then returns 1, and the client uses the element instead of popping another.
+            # The element could not be put back, so let the client keep it. Mark the pop as
+            # confirmed, so that the client's ONCE ACK returns 1 ("use the element") and not 0 ("pop
+            # again").
             self._batches.set_settled_pop(*batch)
         return is_undone
 

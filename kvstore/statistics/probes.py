@@ -20,7 +20,10 @@ SYNC_READINGS_MIN: Final = 3
 
 
 class Probes:
-    """Keeps the newest readings, so that they can be reported after the activity has ended."""
+    """Recent measurements of fsync time, CPU use and round-trip times to the other nodes.
+
+    They are kept so that a slowdown can still be explained after it is over.
+    """
 
     def __init__(self, node: RaftNode, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._node = node

@@ -1,8 +1,11 @@
 """The last minute of a node's activity, for TOP: commands, keys, and where writes spent their time.
 
 Rule 1: recording is always on, so a slowdown can be explained after it is over.
-Rule 2: recording adds only one subtraction to most requests. Commands are counted anyway, and their
-totals are copied at the start of each interval. Clients, keys and write phases come from samples.
+
+Rule 2: recording is cheap. Most requests only decrement a countdown to the next sample. The figures
+for clients, keys and write latency come from those samples. The figures for commands are copied
+from existing counters at the start of each interval.
+
 Rule 3: nothing is locked. An occasional lost count is harmless.
 """
 
@@ -26,8 +29,8 @@ WINDOW_S: Final = INTERVALS * INTERVAL_S
 # can outweigh all others.
 TRACE_ALL_S: Final = 0.02
 # How densely requests and writes are sampled: a higher number gives more samples (see ``Sampler``).
-# Requests need more, because their samples rank clients and keys. Samples of writes only give mean
-# times.
+# Finding the busiest clients and keys takes many samples of requests. Writes are sampled only for
+# their mean latency, which takes fewer.
 REQUEST_DENSITY: Final = 100
 WRITE_DENSITY: Final = 10
 SAMPLED_KEYS_MAX: Final = 8  # The most keys that are recorded for one sampled request.
@@ -37,16 +40,17 @@ TOOL_COMMANDS: Final = frozenset(("STATUS", "CLUSTER", "TOP", "MEMORY|SCAN", "ME
 
 
 class Sampler:
-    """Samples a stream of events at random gaps, which grow with the number of events so far.
+    """Picks random samples from a series of events, ever more rarely as the series grows.
 
-    So the first events are all sampled, and ten times as many events cost only 2.3 * ``density``
-    more samples. A sample's *weight* is its gap: the number of events that it stands for.
+    At first every event is sampled. Later, the number of samples grows only logarithmically: about
+    ``density * ln(events)``. A sample's *weight* is the number of events that it stands for.
 
-    The caller subtracts its events from ``left``, and calls ``take_weights`` if that is below 1.
+    ``left`` counts down to the next sample. The caller decrements it for each event, and calls
+    ``take_weights`` once it is below 1.
     """
 
     def __init__(self, rng: random.Random, density: int) -> None:
-        """After n events, the gap between two samples is about 1 + n / ``density`` events."""
+        """``density`` sets the rate: after n events, about ``density`` in n are sampled."""
         self._random = rng.random
         self._density = density
         self._seen = 0
@@ -54,7 +58,10 @@ class Sampler:
         self.left = 1  # The number of events until the next sample.
 
     def take_weights(self) -> list[int]:
-        """Return the weight of each sample that is due."""
+        """Restart the countdown ``left``, and return how many events each new sample stands for.
+
+        There can be several new samples if the caller has counted many events at once.
+        """
         weights = []
         while self.left < 1:
             weights.append(self._gap)
@@ -161,7 +168,11 @@ class RecentActivity:
     # ---- Recording ----
 
     def trace_writes(self, count: int, last_index: int, began_s: float, ended_s: float) -> None:
-        """Record the phases of ``count`` writes that ended together, if they are slow or sampled."""
+        """Record how long ``count`` writes spent on queueing, disk, replication and applying.
+
+        The writes finished together. Slow writes are always recorded, and faster ones only as a
+        sample.
+        """
         if ended_s - began_s < TRACE_ALL_S:
             sampler = self.write_sampler
             sampler.left -= count
@@ -171,9 +182,9 @@ class RecentActivity:
         phases = self._node.internal.write_phases(last_index, began_s, ended_s)
         if phases is None:
             return
-        # The phase ``queue`` lasts until this node writes the entry to its disk. On a secondary,
-        # that includes the trip to the primary and back, so move that time to the replication phase
-        # (``majority``).
+        # ``phases.queue`` is the time until this node began writing the entry to disk. On a
+        # secondary, it includes the round trip to the primary. Count that round trip as replication
+        # time (``phases.majority``) instead.
         network_s = min(phases.queue, self.probes.primary_round_trip_s)
         phases = phases._replace(
             queue=phases.queue - network_s, majority=phases.majority + network_s

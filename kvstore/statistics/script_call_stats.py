@@ -1,4 +1,4 @@
-"""Records the commands that scripts call in statistics and MONITOR, as if clients had sent them.
+"""Makes a script's ``redis.call`` commands appear in statistics and MONITOR, like a client's.
 
 Calls are counted on the node where the script ran: the primary, or the client's node for a
 read-only script. MONITOR output and latency belong to the client's node.

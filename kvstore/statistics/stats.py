@@ -103,7 +103,8 @@ log = logging.getLogger(__name__)
 # Scripts can invent any number of error codes. Once this many pairs of command and code are
 # counted, new codes count as ERR.
 ERROR_COUNTS_MAX: Final = 1000
-# A write that takes at least this long is logged, but only one in each period of this length.
+# A write that takes at least this long is logged as slow. This is also the shortest time between
+# two such log lines.
 SLOW_WRITE_S: Final = 1.0
 # Rates per second are averaged over this time. It is about the span of ``RateMeter``'s 16 samples
 # when they are taken ten times a second.
@@ -186,7 +187,7 @@ class OverLimitTimer:
         self._since_s, self._earlier_s = None, 0.0
 
     def sample(self, *, is_over_limit: bool) -> None:
-        """Record whether the limit is exceeded now. Called periodically."""
+        """Start the timer if ``is_over_limit``, and stop it otherwise. Called periodically."""
         if not is_over_limit:
             self._earlier_s += self.current_s
             self._since_s = None
@@ -195,7 +196,7 @@ class OverLimitTimer:
 
     @property
     def current_s(self) -> float:
-        """How long the limit has been exceeded without a break, or 0 if it is not exceeded now."""
+        """Seconds since ``sample`` began to get ``is_over_limit=True``; 0 once it gets False."""
         since_s = self._since_s  # Read it once, because another thread may reset it.
         return 0.0 if since_s is None else self._clock.now_s() - since_s
 
@@ -297,7 +298,8 @@ class Statistics:
         found = Counter[str]()
         for (_, code), count in list(self.error_counts.items()):
             found[code] += count
-        # Copy it, because scripts may add errors meanwhile.
+        # Copy ``propagated_errors``, because a script's thread may add to it during the
+        # subtraction.
         return found - self.propagated_errors.copy()
 
     def _errors_by_kind(self) -> Counter[str]:
@@ -323,7 +325,8 @@ class Statistics:
             return
         self._slow_logged_s = now_s
         phases = self._node.internal.write_phases(last_index, began_s, now_s)
-        # A write that was refused, for example for lack of a primary, has no phases.
+        # ``phases``, the breakdown of the latency, is None if the write was refused, for example
+        # because there was no primary.
         where = "".join(f" {k}={v:.3f}" for k, v in phases._asdict().items()) if phases else ""
         name = printable(unwrap_session(commands[0])[0]).upper()
         log.warning("slow writes=%d first=%s took=%.3f%s", count, name, now_s - began_s, where)

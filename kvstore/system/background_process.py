@@ -57,8 +57,8 @@ def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
         if os.getppid() != node_pid:
             sys.exit("the node has exited")
 
-    # Check at once. If the node has already exited, a new one may be using the data directory, and
-    # this child must not create files there.
+    # Check that the node is alive before doing any work. If it has exited, a new node may be using
+    # the data directory, and this child must not create files there.
     check_parent()
     if not is_urgent:
         _lower_priority()
@@ -83,7 +83,8 @@ def _lower_priority() -> None:
         # This may fail, because Linux lets unprivileged processes change an autogroup's nice value
         # only once every 0.1 s.
         with suppress(OSError):
-            # Leave the node's session first, or the next line would lower the node's priority too.
+            # Linux has one autogroup for each Unix session, and this process starts in the node's.
+            # Call setsid first, or the next line would lower the node's priority too.
             os.setsid()
             _AUTOGROUP.write_text(str(_NICENESS), encoding="ascii")
 

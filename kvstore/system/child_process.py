@@ -95,7 +95,11 @@ def _failure_text(status: int | None, timeout_s: float) -> str:
 
 
 def main() -> None:
-    """Supervise the program in the arguments, and print its failure text and then its output."""
+    """Run the program ``argv[2:]`` with the timeout ``argv[1]``, and print how it went.
+
+    The first line says why the program failed, and is empty on success. The end of the program's
+    own output follows.
+    """
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     outcome = _supervise(sys.argv[2:], float(sys.argv[1]))
     with suppress(BrokenPipeError):  # the node is gone

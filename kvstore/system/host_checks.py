@@ -29,11 +29,11 @@ log = logging.getLogger(__name__)
 # The manager's record of a cluster, beside the directories of its nodes.
 RECORD_NAME: Final = "cluster.json"
 ORDINARY_USERS_FROM: Final = 1000  # users with lower ids are the system's
-# The shares of a small disk that one node's log, and one request, may take. They are low because
-# several nodes may share the disk, and each keeps its latest data in its log, in its state, and
-# briefly in a temporary file.
+# The largest fraction of the disk that one node's Raft log may take, and that one request may take.
+# The fractions are low because several nodes may share the disk. Each node also stores new data up
+# to three times: in the log, in the state file, and briefly in a temporary file.
 LOG_SHARE_MAX: Final = 1 / 64
-WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # a witness stores nothing but its log
+WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # higher, because a witness stores nothing but its log
 REQUEST_SHARE_MAX: Final = 1 / 16
 
 
@@ -140,7 +140,10 @@ def _process_listening_on(port: int) -> tuple[int, Sequence[str], str] | None:
 
 
 def ports_of_lock_holder(lock: Path) -> set[int] | None:
-    """The ports on which the node with this lock file listens; None if this user can't see that."""
+    """Return the listening ports of the process that holds the lock file ``lock``.
+
+    Returns None if that process can't be inspected, for example because another user owns it.
+    """
     try:
         import psutil
     except ImportError:
@@ -214,10 +217,10 @@ def clamp_settings_to_host(settings: Settings) -> Settings:
 
 
 def _choose_writable_backup_dir(settings: Settings) -> Settings:
-    """Move the default backup directory into the data directory, if the usual place is not
-    writable.
+    """Put backups inside the data directory if the default backup directory is not writable.
 
-    The usual place is next to the data directory, where systemd's sandbox may forbid writing.
+    The default is ``backups`` next to the data directory, where systemd's sandbox may forbid
+    writing.
     """
     beside = settings.redis_files.data_dir.parent / "backups"
     directory_to_check = beside if beside.exists() else beside.parent

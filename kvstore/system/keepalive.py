@@ -10,9 +10,9 @@ Rule 2: the host of a blocked client is probed each second. While the host is *s
 gets no job. It keeps its connection, because its machine may only be paused.
 
 Rule 3: a job in transit to an ordinary Redis client is requeued only when the client's host has
-been silent for twice ``tcp-keepalive``. To requeue the job, the node must reset the connection, and
-a silent host misses the reset. After an earlier reset, a worker that was only briefly cut off would
-wait forever.
+been silent for twice ``tcp-keepalive``. The wait is long because requeuing requires resetting the
+connection. A client that is only briefly cut off would miss the reset, and then wait forever on a
+dead connection.
 
 The probes of rule 2 are needed because a machine that reboots does not close its connections, and
 neither does a NAT that forgets one. The next packet gets a reset, which does not tell whether the
@@ -34,7 +34,8 @@ PROBE_INTERVAL_S: Final = 1  # the shortest interval that the kernel allows
 # A host counts as silent once this many TCP probes or retransmissions are unanswered. One is not
 # enough, because its answer may be on its way.
 SILENT_PROBES_MIN: Final = 2
-# A client that closes sooner than this after its request has not timed out.
+# A client counts as timed out only if it waited at least this long between sending its request and
+# closing the connection.
 PROMPT_S: Final = 0.1
 HOST_GONE: Final = "its host has answered nothing for twice tcp-keepalive"
 _USER_TIMEOUT_S_MAX: Final = (2**31 - 1) // 1000  # the kernel's maximum: 24 days
@@ -45,11 +46,11 @@ _CLOSE, _CLOSE_WAIT = 7, 8  # the TCP states after a reset, and after a FIN
 
 
 class TransitWatch:
-    """Detects that a client's host has died while a popped element is being sent to it.
+    """Detects that a client's host has died while the reply to a blocking pop is being sent to it.
 
-    Dead hosts are normally detected by the socket option TCP_USER_TIMEOUT. But with unsent data,
-    that timeout also fires if the host is alive and its program merely does not read. So this class
-    turns the option off while an element is in transit.
+    The socket option TCP_USER_TIMEOUT normally detects dead hosts. But it also fires if the host is
+    alive and the client merely does not read. So while the reply is in transit, this class turns
+    the option off, and looks for unanswered retransmissions and probes in TCP_INFO instead.
     """
 
     __slots__ = ("has_suspended",)
@@ -58,7 +59,10 @@ class TransitWatch:
         self.has_suspended = False
 
     def check(self, sock: socket.socket, timeout_s: int, *, is_in_transit: bool) -> bool:
-        """Return whether a popped element is in transit to a dead host. Call this periodically."""
+        """Return whether the client's host has died with a pop's reply still on its way.
+
+        The host counts as dead after ``timeout_s`` without an answer. Call this periodically.
+        """
         if not is_in_transit:
             if self.has_suspended and _user_timeout_s(sock) == _USER_TIMEOUT_S_MAX:
                 _set_user_timeout(sock, timeout_s)
@@ -138,8 +142,9 @@ def _user_timeout_s(sock: socket.socket) -> int:
 
 
 def _set_probes(sock: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
-    # Set the probe count first, and stop at the first option that the kernel refuses. With a short
-    # interval but the default count, the kernel would end the connection too soon.
+    # The order matters, because the kernel may refuse any option and the rest are then skipped. If
+    # the short interval were set but the probe count were not, the kernel would end the connection
+    # too soon. So set the count first.
     with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
@@ -181,7 +186,10 @@ def _is_probed_often(sock: socket.socket) -> bool:
 
 
 def seconds_since_close(sock: socket.socket) -> float:
-    """How long ago a client that has timed out sent its last packet."""
+    """Return how long ago the client closed the connection, judged by its last packet.
+
+    Call this only if ``has_timed_out`` is true.
+    """
     return _read_tcp_info(sock).acknowledgment_ms / 1000
 
 
@@ -194,7 +202,8 @@ def has_timed_out(sock: socket.socket) -> bool:
     info = _read_tcp_info(sock)
     if info.state != _CLOSE_WAIT:
         return info.state == _CLOSE and info.data_ms >= 1000 * PROMPT_S
-    # The fields say how long ago each event was. The client has timed out if it closed at least
-    # PROMPT_S after its last request, and was sent nothing since that request. A client that was
-    # sent replies may have closed only its sending side, and still be reading.
+    # Each field is an age: of the last data that we sent (``sent_ms``), of the client's last
+    # request (``data_ms``), and of its FIN (``acknowledgment_ms``). The client gave up if it got no
+    # reply to that request, and closed at least PROMPT_S later. A client that did get replies may
+    # have closed only its sending side, and still be reading.
     return info.sent_ms >= info.data_ms >= info.acknowledgment_ms + 1000 * PROMPT_S

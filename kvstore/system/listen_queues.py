@@ -1,13 +1,12 @@
 """``ListenQueues``: shortens the listen queues of a node or ``kv-proxy`` during a retry storm.
 
 Clients that time out and reconnect can take all of a server's time, so that every one of them is
-answered too late (promise G17). With a short queue, the kernel drops the surplus SYNs. That costs
-the server nothing, and those clients have sent no request yet. The clients that get in are answered
-in time, and stop retrying.
+answered too late. With a short queue, the kernel drops the surplus SYNs. That costs the server
+nothing, and those clients have sent no request yet. The clients that get in are answered in time,
+and stop retrying.
 
-A short queue also delays innocent clients (promise G19). So, as in CoDel, only a standing queue
-counts as a storm: many new clients leave before they are served, and a second later others still
-do.
+A short queue also delays innocent clients. So, as in CoDel, a brief overload is ignored. A storm is
+declared only when many new clients time out, and this is still happening a second later.
 """
 
 from __future__ import annotations
@@ -25,30 +24,33 @@ STORM_S: Final = 1.0
 
 
 class ListenQueues:
-    """Counts the clients that time out, and shortens the listen queues if there are too many.
+    """Detects a retry storm by counting client timeouts, and lowers the listen backlog during it.
 
-    Any thread may use it. It has no lock, because a race at worst restores the queues early.
+    The kernel then drops surplus connection attempts, so the server can answer the rest in time.
+
+    Any thread may use this object. It has no lock, because a race at worst restores the normal
+    backlog too soon.
     """
 
     def __init__(self, sockets: Callable[[], Iterable[socket.socket]], backlog: int) -> None:
-        """``backlog`` is the queues' usual length."""
+        """``backlog`` is the argument for ``listen()`` while there is no retry storm."""
         self._sockets, self._backlog = sockets, backlog
-        # For the most recent clients that timed out: when this server noticed each timeout, and
-        # when the client had actually disconnected.
+        # Two times for each of the latest clients that gave up waiting. ``_left_s`` is when the
+        # client closed its connection, and ``_counted_s`` is when this server noticed.
         self._counted_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
         self._left_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
-        # A burst is STORM_CLIENTS_MIN client timeouts within STORM_S. These are the times of the
-        # first and the latest burst in the current series. A series ends after STORM_S without a
-        # burst.
+        # A *burst* is STORM_CLIENTS_MIN client timeouts within STORM_S. ``_last_burst_s`` is the
+        # time of the latest burst. ``_first_left_s`` is when the bursts began; it starts afresh
+        # after STORM_S without a burst.
         self._first_left_s = self._last_burst_s = -math.inf
         self._is_short = False
 
     def on_timed_out(self, now_s: float, *, served_s: float = 0.0, gone_s: float = 0.0) -> None:
-        """Count a client that gave up waiting, and closed its connection ``gone_s`` seconds ago.
+        """Count a client that gave up waiting for a reply, and closed ``gone_s`` seconds ago.
 
-        ``served_s`` is how long the client had been connected before it began to wait. If that is
-        STORM_S or longer, the client is not counted: a retry storm consists of new connections, and
-        an old one may have closed simply because its application was stopped.
+        ``served_s`` is the age of the connection when the client began to wait. Connections of age
+        STORM_S or more are not counted. A retry storm consists of new connections, and an old one
+        may have closed simply because its application was stopped.
         """
         if served_s >= STORM_S:
             return
@@ -66,15 +68,15 @@ class ListenQueues:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether the queues are shortened, so that ``cron`` has to restore them."""
+        """Whether the listen backlog is lowered now, so that ``cron`` must run to restore it."""
         return self._is_short
 
     def cron(self, now_s: float) -> None:
-        """Restore the queues' length once the storm is over. Called periodically."""
+        """Restore the normal listen backlog once clients stop timing out. Called periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:
             self._is_short = False
-            # Keep the series of bursts open, so that the queues are shortened again promptly if the
-            # storm returns.
+            # Act as if many clients had just timed out. If the timeouts resume, they then count as
+            # the same retry storm, and the backlog is lowered again without the usual delay.
             self._last_burst_s = now_s
             self._listen(self._backlog)
 

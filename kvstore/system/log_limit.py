@@ -19,8 +19,8 @@ INTERVAL_S: Final = 10.0
 
 @dataclass(slots=True)
 class _Kind:
-    # The state of the token bucket. Each logged line moves this time forward by INTERVAL_S, and
-    # lines are dropped while it is about BURST_LINES intervals ahead of the clock.
+    # A token bucket, stored as one timestamp. Logging a line adds INTERVAL_S to ``paid_until_s``.
+    # Lines are dropped once ``paid_until_s`` is about BURST_LINES * INTERVAL_S in the future.
     paid_until_s: float
     omitted_count: int = 0  # how many lines of this kind were dropped since one was last logged
     last_omitted: logging.LogRecord | None = None
@@ -53,7 +53,10 @@ class LogLimit(logging.Filter):
         return True
 
     def flush(self, handler: logging.Handler) -> None:
-        """Log the last dropped line of each finished flood, with its count. Call periodically."""
+        """Report the dropped lines of each kind that is within its rate limit again.
+
+        The last dropped line is logged, with the number of the others. Call this periodically.
+        """
         for kind in [*self._kinds.values()]:
             if (record := kind.last_omitted) is not None and _has_token(kind, self._now_s()):
                 kind.omitted_count -= 1

@@ -49,8 +49,8 @@ class TaskLimit:
         # process's own threads are counted instead.
         self._limits: list[tuple[int, Path | None]] = []
         self._read_s = -math.inf
-        # For each cgroup file in ``_limits``, how many of the tasks that it counts belong to other
-        # processes.
+        # For each cgroup counter file in ``_limits``: how many of the cgroup's threads belong to
+        # other processes.
         self._foreign_counts: dict[Path, int] = {}
 
     def lowest(self) -> int | None:
@@ -58,10 +58,10 @@ class TaskLimit:
         return min((limit for limit, _ in self._current_limits()), default=None)
 
     def allows_thread(self, reserve_share: float = 1.0, count: int = 1) -> bool:
-        """Return whether ``count`` more threads may be started.
+        """Return whether ``count`` more threads may be started under the system's thread limits.
 
-        The last threads under each limit are reserved for the node's own work. ``reserve_share`` is
-        the fraction of that reserve that must stay free.
+        Part of each limit is reserved for the node's own work. With a ``reserve_share`` of 1, the
+        new threads must leave that whole reserve free; with 0.5, half of it.
         """
         for limit, counter in self._current_limits():
             used = self._used_tasks(counter, limit - count)
@@ -73,7 +73,10 @@ class TaskLimit:
         return True
 
     def _used_tasks(self, counter: Path | None, limit: int) -> int | None:
-        """Return how many tasks count against a limit. Far below ``limit``, this is an estimate."""
+        """Return the number of threads in the cgroup file ``counter``, or in this process if None.
+
+        While the number is far below ``limit``, it is estimated, to avoid reading the file.
+        """
         own = threading.active_count()
         if counter is None:
             return own

@@ -326,7 +326,7 @@ class Cluster:
         return self.primary().ask(command).get("status") == "OK"
 
     def _find(self, node: Node | str) -> Node:
-        """The node, which may be given by its name."""
+        """Return the ``Node`` for a node or a node name. Raises ValueError if there is none."""
         for each in self.nodes:
             if node in (each, each.name):
                 return each

@@ -1,10 +1,12 @@
-"""Runs the server so that it sends its node's name first on each connection to a relay.
+"""Runs the server for tests, patched so that its outgoing connections identify the node.
 
     python -P launcher.py NAME RELAY_PORT,... SERVER_SCRIPT FLAG...
 
-To partition a node, the relays must also block its outgoing connections, so they have to know who
-is calling. But all nodes call from the same address, and TLS hides the name in their handshake. So
-this launcher patches ``socket.connect``, and the server itself stays unchanged.
+In a test cluster, nodes reach each other through *relays*: TCP proxies that can partition the
+network. To cut a node off, the relays must also block its outgoing connections, so they have to
+know who is calling. But all nodes call from the same address, and TLS hides the name in their
+handshake. So this launcher patches ``socket.connect`` to send the node's name first. The server
+itself stays unchanged.
 """
 
 from __future__ import annotations

@@ -119,7 +119,8 @@ class Supervisor:
         return self._processes[name].pid
 
     def kill(self, name: str) -> None:
-        # Close the relay first. Peers reconnect as soon as the node dies, and must be refused.
+        # First close the TCP proxy (relay) in front of the node. Peers reconnect as soon as the
+        # node dies, and must get "connection refused".
         self._relays.close(name)
         self._processes[name].kill()
         self._processes[name].wait()
@@ -138,7 +139,10 @@ class Supervisor:
         self._relays.isolate(names)
 
     def exit_statuses(self) -> dict[str, int]:
-        """The exit status of each node that has ended, by name. Closes their relays."""
+        """Return the exit status of each node that has ended, by name.
+
+        Also closes the TCP proxy (relay) in front of each such node.
+        """
         statuses = {
             name: status
             for name, process in self._processes.items()
@@ -152,7 +156,8 @@ class Supervisor:
 
     def serve(self, parent_pid: int) -> None:
         """Answer calls and accept connections until the test process is done or dead."""
-        # Read unbuffered, because the selector cannot see a call that waits in a buffer.
+        # Read stdin unbuffered. Otherwise a request could sit in Python's buffer, where the
+        # selector does not see it.
         stdin = io.FileIO(0, closefd=False)
         # Watch the parent's pid. EOF on stdin is not enough, because a fork of the test process may
         # keep the pipe open.

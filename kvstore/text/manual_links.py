@@ -19,9 +19,9 @@ _ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(_
 _INSTALLED_MANUAL: Final = os.path.join(_ROOT, "kvstore", "manual")
 # The directory with README.md and docs/.
 MANUAL_ROOT: Final = _INSTALLED_MANUAL if os.path.isdir(_INSTALLED_MANUAL) else _ROOT
-# Whether messages should name the scripts of a source checkout instead of the installed commands.
-# The program's name is checked too, because after `pip install -e .` those commands run from the
-# checkout.
+# Whether messages should say ``python cluster_manager.py`` instead of ``kv-cluster``, and so on.
+# Being in a source checkout is not enough: after `pip install -e .`, ``kv-cluster`` runs from the
+# checkout too. So ``sys.argv[0]`` is checked as well.
 _RUNS_FROM_CLONE: Final = os.path.exists(os.path.join(_ROOT, "docs/QUICKSTART.md")) and (
     os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
 )
@@ -42,8 +42,9 @@ def troubleshooting(section: str) -> str:
     return _link("TROUBLESHOOTING", section)
 
 
-# The sections of TROUBLESHOOTING that health problems and slowness reports refer to. Don't rename
-# the first two: the manager looks for these titles in the ``trouble`` text of nodes before 0.9.0.
+# The titles of the TROUBLESHOOTING sections that health and slowness reports refer to. Don't rename
+# the first two. Nodes before 0.9.0 report problems only as free text (the field ``trouble``), and
+# kv-cluster searches that text for these titles.
 STRANDED_SECTION: Final = "Two of three are not enough"
 SPLIT_BRAIN_SECTION: Final = "Split brain: two clusters"
 DEAD_NODE_SECTION: Final = "A node is dead"
@@ -92,10 +93,10 @@ _uses_action_flag = False  # set by the main thread of kv-cluster, before it sta
 
 @contextmanager
 def action_flag_spelling(is_used: bool) -> Iterator[None]:
-    """Within this context, make hints show ``kv-cluster --action start``, if ``is_used``.
+    """Choose how hints spell kv-cluster commands inside the ``with`` block.
 
-    The default is ``kv-cluster start``. A user who typed ``--action`` gets hints in the same form,
-    because that user's scripts may parse them.
+    If ``is_used``, hints say ``--action start`` instead of ``kv-cluster start``. A user who typed
+    ``--action`` gets hints in the same form, because that user's scripts may parse them.
     """
     global _uses_action_flag
     _uses_action_flag = is_used
@@ -108,7 +109,8 @@ def action_flag_spelling(is_used: bool) -> Iterator[None]:
 def cluster_command(name: str, operand: str = "", operand_flag: str = "") -> str:
     """Return the kv-cluster command line to show in a hint.
 
-    In the ``--action`` spelling, the operand is preceded by ``operand_flag``.
+    That is ``kv-cluster <name> <operand>``. If the user typed ``--action``, it is ``--action <name>
+    <operand_flag> <operand>``.
     """
     parts = ("--action", name, operand_flag) if _uses_action_flag else (CLUSTER, name)
     return " ".join(filter(None, (*parts, operand)))
@@ -122,7 +124,8 @@ def error_prefix() -> str:
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Puts each option's help below the option.
 
-    In a source checkout, it also replaces the installed commands' names by the scripts' names.
+    In a source checkout, the help also says ``python cluster_manager.py`` for ``kv-cluster``, and
+    likewise for the other programs.
     """
 
     def __init__(self, prog: str) -> None:

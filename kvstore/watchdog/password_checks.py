@@ -5,11 +5,14 @@ A node password is a password for the user ``default`` that is configured on the
 
 Rule 1: nodes compare their passwords by a fingerprint, an HMAC that is keyed with the cluster
 secret. It is sent only to other nodes. Clients learn just which nodes differ.
+
 Rule 2: a node reports its own passwords as different if it disagrees with more than half of the
 other nodes that it hears from.
-Rule 3: versions before 0.10.0 copied node passwords into the replicated user ``default``, where
-they stay valid even after they are removed from the file. The primary deletes such a copy only
-while every node with data has that same node password, so that no client is locked out.
+
+Rule 3: versions before 0.10.0 copied node passwords into the replicated user ``default``. A copy
+keeps a password valid even after the operator removes it from the file, so the primary deletes the
+copies. Deleting a copy must not lock clients out. So the primary first checks that the password is
+configured on every node other than a witness.
 
 ``check`` runs on the thread ``watchdog``.
 """
@@ -38,7 +41,8 @@ from raft.core.membership import Member, MemberId
 
 log = logging.getLogger(__name__)
 
-PASSWORDS_MESSAGE: Final = b"PASSWORDS"  # the type of the message that carries a fingerprint
+# The type of the peer message in which a node sends an HMAC of its configured passwords.
+PASSWORDS_MESSAGE: Final = b"PASSWORDS"
 # A node resends its passwords' fingerprint at this interval, for nodes that have missed it.
 REPEAT_S: Final = 2.0
 
@@ -97,14 +101,16 @@ class PasswordChecks:
             self._sent, self._sent_s = fingerprint, now_s
             args = PASSWORDS_MESSAGE, self._node.identity.member_id.encode(), fingerprint
             message = encode_payload(0, args)
-            for each in others:  # a broadcast would leave out the witness
+            # Send to each member separately. ``peers.broadcast`` skips the witness, which must
+            # compare its passwords too.
+            for each in others:
                 self._node.peers.send(each.member_id, message, level=PASSWORD_SOURCES_LEVEL)
 
     def _remove_copies(self, hashes: Collection[str]) -> None:
-        """Delete the copies of this node's passwords from the replicated user ``default``.
+        """Remove this node's configured passwords from the replicated user ``default``.
 
-        Does nothing while the cluster level still allows older nodes, which could store new copies.
-        Raises KVError or a RaftError.
+        Versions before 0.10.0 copied them there. Does nothing until all nodes are upgraded, because
+        an older node could copy them again. Raises KVError or a RaftError.
         """
         store = self._service.store
         copies = suspects(store) & {*hashes}

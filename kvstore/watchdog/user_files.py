@@ -1,29 +1,31 @@
 """Applies or reports changes in a node's ACL file, or in the ``user`` lines of its redis.conf.
 
-Users are replicated, but each node has its own copy of these files. Each *line* of a file defines
-one user. The replicated state has a *record* of the line that was last applied for each user, and a
-line that differs from its record has changed.
+Users are replicated, but each node has its own copy of these files. Each line of a file defines one
+user. The replicated state remembers the line that was last applied for each user. A line has
+*changed* if it differs from the remembered one.
 
 Rule 1: a single node that runs from a redis.conf applies changed lines at its start, before it
 admits any client.
 
-Rule 2: the nodes of a cluster never apply them, because a node with an outdated file would undo a
-revocation. They report each change as a problem until the user matches its line, for example after
-``kv-cluster import``.
+Rule 2: the nodes of a cluster never apply changed lines, because a node with an outdated file would
+undo a revocation. They report each change as a problem until the user matches its line, for example
+after ``kv-cluster import``.
 
-Rule 3: if a line gives a password to a user who had none, the node stops admitting that user
-without a password from its next start on, even before the line is imported. Somebody must still be
-able to log in to do the import. So the node honors some unapplied lines, called *early lines*, for
-those clients that could have used an account without a password:
+Rule 3: a line may give a password to a user who had none. From its next start on, the node refuses
+that user without a password, even before the line is imported. But somebody must still be able to
+log in to do the import. So the node accepts logins by some lines that are not imported yet, called
+*early lines*. It honors them only for clients that could have used an account without a password.
+The early lines are:
 
 - the line that gives the user a password;
-- the lines of new users, if that user is ``default``, or if no administrator can log in otherwise;
+- the lines of new users, if the user who gets a password is ``default``, or if no administrator can
+  log in otherwise;
 - the line of ``default``, if that user has no password left and no administrator can log in.
 
 Rule 4: an upgrade never leaves a node without a password. Before version 0.10.0, lines were read
-only at the first start, so an operator may have removed them as no longer needed. So if the line of
-``default`` is missing at the upgrade, and deleting that user's passwords would leave it with none,
-the change is only reported.
+only at the first start, so an operator may have removed them as no longer needed. Suppose the line
+of ``default`` is missing at the upgrade, and applying that change would leave the user without a
+password. The change is then only reported.
 
 ``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, and
 the work at the start on the thread ``main``.
@@ -72,13 +74,14 @@ class UserFiles:
         settings, store = service.settings, service.store
         self._settings = settings
         self._lines = lines
-        # Only a single node applies its file by itself. Once other nodes have joined, it only
-        # reports changes, even if it is still configured as a single node.
+        # Whether this node applies changes in its ACL file or redis.conf automatically. Only a
+        # standalone node does. Once other nodes have joined, it just reports the changes, even if
+        # it is still configured as standalone.
         self._applies = settings.redis.is_single_node and len(service.node.membership.members) <= 1
         self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
-        # A node with an empty state may have to wait for the log before it admits clients. An empty
-        # state has only the user ``default``, who needs no password, and a client that connected
-        # before the real users arrived would stay logged in.
+        # An empty state has only the user ``default``, who needs no password. A client that
+        # connected now would stay logged in after the real users arrive. So a node with an empty
+        # state may have to catch up with the Raft log before it admits clients.
         is_empty = not store.system_value(PEER_AUTH_REQUIRED)
         if self._applies:
             self._must_wait = is_empty or self._is_upgrade or bool(lines or self._recorded_names())
@@ -93,10 +96,10 @@ class UserFiles:
     # ---- Thread main ----
 
     def prepare(self) -> str:
-        """Bring the users up to date, as far as that is needed before clients are admitted.
+        """Do the work on ACL users that must be finished before the node admits clients.
 
-        Returns "" when that is done. Otherwise returns a text that says what the node is waiting
-        for, and must be called again.
+        Returns "" if clients may be admitted. Otherwise returns what the node is waiting for, and
+        the caller must try again later.
         """
         service = self._service
         if self._must_wait and not service.has_caught_up:
@@ -104,12 +107,13 @@ class UserFiles:
             outage = (each.text for each in alarms if each.kind is AlarmKind.NOT_SERVING)
             return "; ".join((_AWAITS_LOG, *outage))
         if self._must_wait and len(service.node.membership.members) > 1:
-            self._applies = False  # another node has joined during the wait
+            # The node is not standalone any more, so only report changes in the ACL file.
+            self._applies = False
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-            # Applying the file needs a higher cluster level, and a full disk can keep the level
-            # from rising. In that case, start anyway if the file has no changes, so that reads are
-            # served.
+            # The ACL file can be applied only after a log entry has raised the cluster to
+            # PASSWORD_SOURCES_LEVEL. A full disk can block that entry. If writes are blocked and
+            # the file has no changes, start anyway, so that reads are served.
             if not (rejection := service.write_rejection()) or self._changes(self._lines):
                 why = rejection or "it is raising its level"
                 return f"this node can't apply the users of its files yet: {why}"
@@ -119,9 +123,9 @@ class UserFiles:
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
         if self._must_wait:
-            # Save the state with the users, so that the next start does not find it empty and wait
-            # for the log again. If the majority were lost by then, this node would wait for ever,
-            # and nobody could connect to rescue its data.
+            # Save the state to disk now that it has the ACL users. A node that restarts with an
+            # empty state admits no client until it has caught up with the cluster. If the majority
+            # were lost by then, nobody could ever connect to rescue this node's data.
             with suppress(OSError):  # a failed save is reported anyway, as SAVE_FAILS
                 service.node.save_state()
         changes = self._changes(self._lines)
@@ -148,17 +152,18 @@ class UserFiles:
             self._write(FILE_USER, each.name, _text(each.line))
 
     def _is_doubtful(self, change: LineChange) -> bool:
-        """Whether a change in the file should only be reported, because it may be unintended.
+        """Whether a change in the ACL file may be unintended, and so should only be reported.
 
-        That concerns changes that are found at the upgrade from a version before 0.10.0, which read
-        the file only at the first start. Such a change stays held back at later starts too.
+        Versions before 0.10.0 read the file only at the first start, so the file may be long out of
+        date at the upgrade. A change that is judged doubtful then is not applied at later starts
+        either.
         """
         service = self._service
         if change.line is not None:
             has_lost_records = self._is_upgrade and service.store.system_value(OLD_DEFAULT_USER)
             return change.is_held or bool(has_lost_records and change.may_undo_a_command)
-        # The line of ``default`` was removed. An upgrade must not leave the node without a
-        # password.
+        # The file has no line for this user any more. For ``default``, applying that during an
+        # upgrade must not leave the node without any password.
         if change.name == DEFAULT_USER:
             would_open = change.result is None and not service.access.node_hashes
             return would_open and (self._is_upgrade or change.is_held)
@@ -169,8 +174,8 @@ class UserFiles:
     def check(self) -> None:
         """Compare the ACL file with the replicated users, and report lines that are not applied.
 
-        A changed line that an import or ACL SETUSER has meanwhile put into effect is recorded as
-        applied.
+        If a user now matches its edited line, for example after ACL SETUSER or an import, the line
+        is recorded as applied.
         """
         service, settings = self._service, self._settings
         has_files = settings.has_first_users or settings.redis.is_given
@@ -186,17 +191,19 @@ class UserFiles:
         self._report_open_users()
 
     def _compare(self) -> str:
-        """Return the text of the alarm about lines of the ACL file that are not applied, or "".
+        """Return an alarm text that lists the unapplied changes in the ACL file, or "" if none.
 
-        Lines that already match their user are recorded as applied. Raises KVError or a RaftError.
+        An edited line that agrees with the replicated user is recorded as applied. Raises KVError
+        or a RaftError.
         """
         access, path = self._service.access, self._settings.acl_file
-        # Stop honoring lines ahead of their import once that is no longer needed. Do it before
-        # reading the file, so that it also happens if the file is missing or invalid.
+        # ``early_lines`` are lines of the ACL file that allow logins before they are imported. Drop
+        # those that are not needed any more. Do that before reading the file, so that it also
+        # happens if the file is missing or invalid.
         if access.early_lines:
             self._drop_early_lines(self._changes(self._lines))
         if path is not None and not self._applies and not os.path.exists(path):
-            return ""  # a cluster keeps its users in the replicated state, and needs no file
+            return ""  # a missing ACL file is fine in a cluster, whose users are replicated
         try:
             lines = [each.user for each in read_user_lines(self._settings)]
         except AclFileError as error:
@@ -218,9 +225,10 @@ class UserFiles:
         return f"these users are not as {path or 'redis.conf'} says: {', '.join(shown)}"
 
     def _drop_early_lines(self, unapplied: Sequence[LineChange]) -> None:
-        """Stop honoring lines ahead of their import, unless ``unapplied`` still calls for that.
+        """Remove the items of ``access.early_lines`` that are not needed any more.
 
-        This only ever removes such lines. None is added until the node's next start.
+        Those are lines of the ACL file that allow logins before they are imported. ``unapplied``
+        lists the changes that still await the import. Lines are added only when the node starts.
         """
         access, still = self._service.access, self._early_lines(unapplied)
         access.early_lines = {
@@ -261,10 +269,11 @@ class UserFiles:
             return recorded_names(self._service.store)
 
     def _early_lines(self, unapplied: Sequence[LineChange]) -> dict[str, User]:
-        """Return the unapplied lines that this node honors even before they are imported.
+        """Return the lines of the ACL file that must allow logins even before they are imported.
 
-        They let an operator log in to do the import, although the node now demands a password of a
-        user who had none. Rule 3 of this module lists them.
+        If the file gives a password to a user who had none, the node demands a password at once.
+        Without these lines, the operator could not log in to run the import. See rule 3 in the
+        module's docstring.
         """
         store, has_node_password = self._service.store, bool(self._service.access.node_hashes)
         if not unapplied:
@@ -279,13 +288,14 @@ class UserFiles:
         users = (
             replicated_user(name, store.system_value(USER + encode_arg(name))) for name in names
         )
-        # Check whether any administrator can still log in. An unfinished import may have restricted
-        # ``default`` without having added the new administrator yet.
+        # Check whether any administrator can still log in. An interrupted ``kv-cluster import`` may
+        # have restricted ``default`` before it added the new administrator.
         is_stuck = not (has_node_password or has_administrator(filter(None, users)))
         if is_stuck or any(each.name == DEFAULT_USER for each in closing):
             closing += [each for each in unapplied if each.is_new_user]
-        # ``default`` may need a password and have none, as when an upgrade has removed its stored
-        # copy of a node's password. Then honor its line too.
+        # Nobody can log in as ``default`` if it requires a password but has none. That happens when
+        # an upgrade removes a password that was copied from a node's configuration. So also accept
+        # the line for ``default`` from the ACL file.
         if is_stuck:
             closing += [
                 each
@@ -298,10 +308,10 @@ class UserFiles:
         return line_changes(self._service.store, lines, self._recorded_names())
 
     def _write(self, prefix: bytes, name: str, text: bytes, level: int = USERS_LEVEL) -> bool:
-        """Set the system key ``prefix + name``, and return whether that has changed its value.
+        """Replicate ``text`` as a user's ACL rules or ACL file line. Return whether it changed.
 
-        With the prefix USER, the key holds a user. With FILE_USER, it holds the line of the ACL
-        file that was last applied for that user.
+        ``prefix`` selects which: USER for the rules in force, or FILE_USER for the line that was
+        last applied.
         """
         return self._service.proposer.update_system_key(
             prefix + encode_arg(name),

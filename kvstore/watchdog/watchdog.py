@@ -1,13 +1,13 @@
 """Periodic health checks, on the thread ``watchdog``.
 
-1. If the state file was deleted, the process exits, because all that it saved from then on would
-   be lost.
+1. If the state file was deleted, the process exits, because later saves would go to the deleted
+   file and be lost.
 2. If the TLS certificate is about to expire, that is reported. If the password file has changed,
    it is reloaded.
-3. If this node has a new address, it tells the cluster. If all nodes have, they find each other
-   through --join.
-4. If --join leads to another cluster, that is reported, and this cluster takes no writes as long
-   as it is empty.
+3. If this node has a new address, it tells the cluster. If all addresses have changed, the nodes
+   find each other through --join.
+4. If --join leads to another cluster, that is reported. If this cluster has no data yet, it also
+   refuses writes.
 5. If the node was removed from the cluster while it was down, the process exits.
 6. Once the log says that peers must authenticate, that is enforced, and the cluster secret is saved
    in the data directory.
@@ -90,11 +90,11 @@ class HealthChecks:
         self._loading_peers = LoadingPeers(service)
         self._databases_message = ""
         self._next_certificate_check_s = 0.0  # a monotonic time, like the next three fields
-        # When the nodes in --join were last asked which cluster they belong to.
+        # The time of the last query to the --join addresses for their cluster id.
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
         # When this node last had a leader and was itself listed as a member.
         self._heard_s = self._service.clock.now_s()
-        # The last check at which no primary reported this node as removed.
+        # The last time at which this node had no word of its own removal from the cluster.
         self._unremoved_s = self._heard_s
 
     def stop(self) -> None:
@@ -118,9 +118,9 @@ class HealthChecks:
             self._service.rdb_saver.cron()
             if self._service.store.system_value(PEER_AUTH_REQUIRED):
                 self._auth_policy.require()
-            # Save the cluster secret in the data directory once it has proved right, which hearing
-            # a leader shows. With --in-memory there is no point, because that directory does not
-            # outlive the process.
+            # Save the cluster secret in the data directory, but only once it is known to be right.
+            # Having a leader proves that, because peers must authenticate. Skip this with
+            # --in-memory, where the directory does not outlive the process.
             if (
                 self._node.has_leader
                 and self._auth_policy.is_required()
@@ -185,8 +185,9 @@ class HealthChecks:
             if here != me:
                 alarm = self._report_address(here)
         elif not (self._node.has_leader or self._node.membership.members):
-            # This node was added to a cluster, but has not heard from any member since, so they may
-            # have a wrong address for it. Right after the join, such silence is no cause for alarm.
+            # This node has joined a cluster, but no member has contacted it yet. The members may
+            # have a wrong address for it, so send the address again. Raise an alarm if that fails,
+            # or if the silence lasts longer than FIRST_CONTACT_S.
             alarm = self._report_address(here)
             if not alarm and self._service.clock.now_s() - self._heard_s > FIRST_CONTACT_S:
                 alarm = (
@@ -196,8 +197,8 @@ class HealthChecks:
 
     def _report_address(self, here: Member) -> str:
         """Report the new address to the cluster. Returns why that failed; "" on success."""
-        # The leader updates its address itself. The other nodes would only redirect the request to
-        # the leader, at its old address.
+        # A leader proposes its new address directly. Asking another node would not work: that node
+        # would redirect the request to the leader's old address.
         if self._node.is_leader:
             with suppress(KVError, RaftError):
                 admin_commands.update_member_address(self._node, here)
@@ -268,8 +269,8 @@ class HealthChecks:
         for address in named:
             answer = None if address in members else self._admin_client.request(address, "STATUS")
             if answer is not None and answer.get("cluster_id") is None:
-                # That node has not joined any cluster yet, and may not know of one. A join request
-                # tells it that this cluster exists.
+                # The node at ``address`` belongs to no cluster yet, and may not know that ours
+                # exists. Tell it by sending a join request.
                 self._admin_client.request_join(address, joining_member(identity, self._settings))
             elif answer is None or answer["cluster_id"] == identity.cluster_id:
                 continue
@@ -290,8 +291,9 @@ class HealthChecks:
 
     def _check_membership(self, me: Member | None) -> None:
         """Exit if the node was removed from the cluster."""
-        # Hearing a leader is not enough. A removed node whose saved state already includes its
-        # removal may still hear one now and then, so it must also be listed as a member.
+        # This node counts as a member only if it has a leader and is listed in the membership.
+        # Having a leader proves nothing alone, because a removed node may still hear from one now
+        # and then.
         if self._node.has_leader and me is not None:
             self._heard_s = self._unremoved_s = self._service.clock.now_s()
         timeout_s = self._settings.election_timeout_max_s
@@ -324,8 +326,8 @@ class HealthChecks:
         for member in self._node.membership.members:
             answer = self._admin_client.request(Address(member.host, member.port), "CLUSTER")
             if answer is not None and isinstance(primary := answer.get("primary"), dict):
-                # Follow the reply to the primary. It may have joined while this node was down, and
-                # so be missing from this node's list of members.
+                # The reply names the primary, so ask the primary next. Our own member list may lack
+                # the primary, if it joined while this node was down.
                 answer = self._admin_client.request(
                     Address(primary["host"], primary["port"]), "CLUSTER"
                 )

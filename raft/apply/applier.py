@@ -71,9 +71,12 @@ class Applier:
         # it, and _is_wanted that another thread waits for it in ``exclusive``.
         self._is_taken = False
         self._is_wanted = False
-        self._is_slow = False  # if True, only raft-applier applies until it has caught up
-        # An entry that may be partly applied, if any. The state machine stays owned until
-        # raft-applier has finished it, so that half an entry is never saved.
+        # If True, other threads leave all applying to the thread raft-applier, until that thread
+        # has caught up.
+        self._is_slow = False
+        # The entry that may be only partly applied, if any. Until the thread raft-applier has
+        # finished it, ``_is_taken`` stays True, so that no thread can save a state with half an
+        # entry.
         self._unfinished: Sequence[Entry] = ()
         # Notified when the thread raft-applier has work to do.
         self._work_available = threading.Condition(lock)
@@ -94,7 +97,7 @@ class Applier:
 
     @property
     def is_applying(self) -> bool:
-        """Whether a thread owns the state machine while committed entries wait."""
+        """Whether some thread is using the state machine, and committed entries are unapplied."""
         return self._is_taken and self.applied_index < self._core.log.commit_index
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:
@@ -246,7 +249,7 @@ class Applier:
     # ---- Thread raft-applier -------------------------------------------------------------------
 
     def run(self, cron: Callable[[], float]) -> None:
-        """Apply the entries that other threads leave to this one, until stopped.
+        """Run the thread raft-applier: apply the committed entries that no other thread applies.
 
         Also calls ``cron`` periodically, which returns the seconds until it is due again.
         """
@@ -276,14 +279,15 @@ class Applier:
 
     @property
     def _is_done(self) -> bool:
-        # After ``stop_locked``, keep running while another thread uses the state machine. That
-        # thread may stop in the middle of an entry, which raft-applier then has to finish.
+        # Even after a stop request, raft-applier keeps running while another thread is using the
+        # state machine. If the other thread leaves an entry half applied, raft-applier must finish
+        # it.
         return self.is_aborted or (self._stopping and not self._is_taken)
 
     def _await_overdue_save(self) -> None:
-        """Pause briefly if the state machine wants its state saved before it takes more entries.
+        """Pause briefly if the state machine can't accept more entries until it is saved to disk.
 
-        A save can begin only while no thread is applying, so the pause gives it the chance.
+        A save can't begin while entries are being applied, so the pause lets the save start.
         """
         machine = self._machine
         if (machine.wants_save or machine.wants_save_retry) and machine.is_busy(0):

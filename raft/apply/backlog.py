@@ -14,31 +14,35 @@ import math
 from typing import Final
 
 PROMPT_ROUND_S: Final = 0.25
-# A catch-up round counts as no faster if it takes at least this share of the shortest round so far.
-# After GAINLESS_ROUNDS_MAX such rounds in a row, the node counts as caught up: its remaining lag
-# comes from the current load, and waiting longer would only hold up a rolling restart.
+# A node catches up in rounds: each applies the entries that were committed when the round began. A
+# round is *gainless* if it lasts at least GAINLESS_SHARE times as long as the shortest earlier one.
+# After GAINLESS_ROUNDS_MAX gainless rounds in a row, the node counts as caught up. Its remaining
+# lag comes from the current load, and waiting longer would only hold up a rolling restart.
 GAINLESS_SHARE: Final = 0.97
 GAINLESS_ROUNDS_MAX: Final = 3
 
 
 class Backlog:
-    """Decides whether a node has applied its backlog after a start or a snapshot install."""
+    """Decides when a node has caught up with the log after a start or a snapshot install."""
 
     def __init__(self) -> None:
         self.is_applied = False  # once True, it stays True
-        # The commit index when the current round began. The round ends when this index is applied.
-        # It is 0 before the first round.
+        # The index that the node is trying to reach: the commit index at the time ``_began_s``.
+        # Once it is applied, the latest commit index becomes the next target. 0 until the first
+        # target is set.
         self._target_index = 0
         self._began_s = 0.0
         self._shortest_round_s = math.inf
         self._gainless_count = 0
 
     def update(self, commit_index: int, applied_index: int, now_s: float) -> None:
-        """Check whether the node has caught up with applying, and set ``is_applied`` if so.
+        """Set ``is_applied`` if the node has caught up with the committed log.
 
-        It is measured in rounds, each of which lasts until all that was committed at its start is
-        applied. ``commit_index`` is the cluster's commit index, or 0 while this node does not know
-        it.
+        Under load the commit index keeps moving, so progress is timed in rounds. A round notes the
+        commit index, and ends when that index is applied. The node has caught up when a round is
+        short, or when rounds stop getting shorter.
+
+        ``commit_index`` is the cluster's commit index, or 0 while this node does not know it.
         """
         if self.is_applied or not commit_index or applied_index < self._target_index:
             return

@@ -28,7 +28,8 @@ from raft.core.membership import MemberId
 from raft.core.messages import ClockReport
 from raft.util.clock import steady_ms, wall_ms
 
-# A wall clock that jumps by less than this causes neither a log entry nor a report to the peers.
+# When a wall clock jumps, its node tells the peers, and the leader may log the new offset to Unix
+# time. Jumps smaller than this are ignored.
 STEP_MS: Final = 250
 # A clock skew this large triggers a warning. Raft is not affected, but other software may be.
 SKEW_WARNING_S: Final = 5
@@ -37,10 +38,11 @@ SKEW_WARNING_S: Final = 5
 class _PeerClock(NamedTuple):
     """The latest report of a member."""
 
-    # The member's wall clock minus our monotonic clock when the report arrived. Adding our
-    # monotonic clock gives the member's wall clock at any later time.
+    # The peer's wall clock in its last ``ClockReport``, minus our monotonic clock when that
+    # arrived. Add our monotonic clock to estimate the peer's wall clock at any later time.
     wall_ms: float
-    # The member's wall clock minus cluster time. None if the member was not synchronized.
+    # How far the peer's wall clock is ahead of the shared cluster clock. None if the peer did not
+    # know the cluster clock's time yet.
     offset_ms: int | None
 
 
@@ -95,23 +97,25 @@ class ClusterClock:
         offset_ms = report.wall_ms - report.cluster_ms if report.is_synchronized else None
         self._peer_clocks[report.sender] = _PeerClock(report.wall_ms - steady, offset_ms)
         if report.is_synchronized:
-            # Adopt the sender's cluster time if it is later than ours. If ours was only estimated
-            # from the wall clock, it may be too far ahead, so compare with the newest applied
-            # timestamp instead.
+            # Cluster time never goes back, so take the later of the sender's time and ours. But
+            # before we are synchronized, ours is a guess from the wall clock and may be too far
+            # ahead. In that case, the timestamp of the last applied entry stands in for ours.
             known = self._ahead_ms if self.is_synchronized else self._last_stamp_ms - steady
             self._ahead_ms = max(known, report.cluster_ms - steady)
             self.is_synchronized = True
 
     def become_authoritative(self, voters: Iterable[MemberId]) -> None:
-        """On a new leader: set the cluster time from the voters' wall clocks, if it is unknown.
+        """On a new leader that does not know the cluster's shared time yet: choose that time.
 
-        The other servers then adopt this time. Call this only after the leader has applied its log,
-        because the result depends on the log's timestamps and on ``agreed_offset_ms``.
+        It is derived from the median of the voters' wall clocks, and the other servers then adopt
+        it. Call this only after the leader has applied its log. The log supplies the latest
+        timestamp, and the agreed offset to Unix time (``agreed_offset_ms``).
         """
         if not self.is_synchronized:
-            # Read the wall clock before the monotonic clock. If the process pauses between the two
-            # reads, the cluster time then ends up too early instead of too late. A time that is too
-            # late could never be corrected, because cluster time never goes back.
+            # Read the wall clock first. If the process pauses between the two reads, ``wall -
+            # steady`` comes out too small, and the cluster time starts a little behind. In the
+            # other order it would start ahead. That could never be corrected, because cluster time
+            # never goes back.
             wall, steady = self._wall(), self._steady()
             walls_ms = [self._peer_clocks[v].wall_ms for v in voters if v in self._peer_clocks]
             guess_ms = median_low([wall - steady, *walls_ms]) - self.agreed_offset_ms
@@ -119,10 +123,10 @@ class ClusterClock:
             self.is_synchronized = True
 
     def report(self, to: MemberId, term: int) -> ClockReport:
-        """The report for another member."""
+        """Build the message that tells the member ``to`` our wall clock and cluster time."""
         if not self.is_synchronized:
-            # Our cluster time is only an estimate from the wall clock. Renew it, because somebody
-            # may have set the wall clock since.
+            # Until we are synchronized, our cluster time is a guess from the wall clock. Guess
+            # again, in case somebody has set the wall clock since the last guess.
             self._ahead_ms = self._estimate_cluster_offset_ms()
         now_ms, wall = self.now_ms(), self._wall()
         return ClockReport(self._member_id, to, term, now_ms, wall, self.is_synchronized)
@@ -145,7 +149,10 @@ class ClusterClock:
         return int(1000 * (self._steady() + self._ahead_ms + self.agreed_offset_ms))
 
     def offsets_ms(self, members: Iterable[MemberId]) -> Mapping[MemberId, int]:
-        """How far these members' wall clocks are ahead of cluster time, if that is known."""
+        """Return how far each member's wall clock is ahead of the clock that the cluster shares.
+
+        Members that have not reported their clock are left out.
+        """
         found = {
             m: self._offset_of(self._peer_clocks[m]) for m in members if m in self._peer_clocks
         }
@@ -156,8 +163,8 @@ class ClusterClock:
         if peer_clock.offset_ms is not None:
             return peer_clock.offset_ms
         # The peer did not know the cluster time, so compare its wall clock with our cluster time.
-        # Do that now and not when its report arrives, because we may not have known the cluster
-        # time then either.
+        # This can't be done in ``on_report``: when the report arrives, we may not know the cluster
+        # time ourselves.
         return round(peer_clock.wall_ms - self._ahead_ms)
 
     def skews_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
@@ -185,11 +192,11 @@ class ClusterClock:
         """
         offsets = self.offsets_ms(voters).values()
         if 2 * len(offsets) <= len(voters):
-            # No majority of the voters has reported its clock, so one wrong clock could set the
-            # median.
+            # Wait until a majority of the voters have reported their wall clocks. With fewer, a
+            # single wrong clock could decide the new offset.
             return None
-        # With an even number of clocks there are two middle values. Choose the one closer to the
-        # offset in force.
+        # An even number of clocks has two medians. Choose the one closer to the current offset,
+        # ``agreed_ms``.
         medians = (median_low(offsets), median_high(offsets))
         offset_ms = min(medians, key=lambda ms: abs(ms - agreed_ms))
         return None if abs(offset_ms - agreed_ms) < STEP_MS else offset_ms

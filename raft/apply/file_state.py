@@ -44,8 +44,9 @@ log = logging.getLogger(__name__)
 
 CHECKSUM_BYTES: Final = 16
 _POSITION: Final = struct.Struct(">QQQI")
-# The file's optional section with the protocol number begins with these bytes. Without that section
-# a log index stands here, and no real index is high enough to begin with them.
+# These bytes mark the state file's optional protocol section. A file without that section has a log
+# index at the same offset. The two can't be confused, because no real index is high enough to begin
+# with these bytes.
 _MAGIC: Final = b"RAFT"
 _PROTOCOL: Final = struct.Struct(">4sII")
 _LENGTH: Final = struct.Struct(">I")
@@ -171,8 +172,9 @@ class StateFile(StateMachine):
                 elif entry.kind is EntryKind.PROTOCOL:
                     if int(entry.data) > PROTOCOL:
                         if results:
-                            # This entry needs a newer version. Return the results of the earlier
-                            # entries first. The next call begins with this entry, and raises then.
+                            # This entry enables a protocol that this library is too old for. Return
+                            # the earlier entries' results first. The next call starts at this
+                            # entry, and raises the error below.
                             break
                         raise NewerProgramNeededError(_protocol_too_new_message(int(entry.data)))
                     self._protocol = max(self._protocol, int(entry.data))
@@ -258,7 +260,7 @@ class FileWriter:
 
 
 def encode_position_only(position: Snapshot) -> bytes:
-    """Encode a state file that has a position but no data."""
+    """Encode a state file with a snapshot's index, term and membership, but an empty state."""
     return b"".join(_encode(position, 1, (), b""))
 
 

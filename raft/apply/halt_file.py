@@ -27,7 +27,10 @@ class HaltFile:
     """
 
     def __init__(self, directory: Path, hash_check: HashCheck) -> None:
-        """Halt ``hash_check`` if the directory has the file. Raises OSError."""
+        """Keep the node halted after a restart, if ``directory`` has a file ``halted``.
+
+        Raises OSError.
+        """
         self._path = directory / NAME
         self._hash_check = hash_check
         self._lock = threading.Lock()  # held while the file changes; guards the next two fields
@@ -43,7 +46,7 @@ class HaltFile:
             log.critical("%s", hash_check.halt_reason)
 
     def update(self) -> None:
-        """Create or remove the file, if the halt has begun or ended.
+        """Create the file ``halted`` if a state hash mismatch has halted the node; else remove it.
 
         A disk error is only logged. The next call tries again.
         """

@@ -30,7 +30,7 @@ class HashCheck:
         self._me = me
         # why this node must not serve; "" if its state is not known to differ
         self.halt_reason = ""
-        self._is_halt_resumed = False  # True if the halt dates from before the last restart
+        self._is_halt_resumed = False  # True if ``halt_reason`` was already set before the restart
         # On the leader: a message for the operator that names the nodes whose state differs.
         self.mismatch = ""
         # On the leader: the members whose hash differed from the majority's. They no longer serve.
@@ -51,7 +51,7 @@ class HashCheck:
     def start_check(
         self, term: int, peers: Iterable[MemberId], index: int, state_hash: int
     ) -> list[HashReport]:
-        """On the leader: start a check, and return the request for each peer."""
+        """On the leader: return messages that ask each peer for its state hash at ``index``."""
         self.request = None
         self._own = (index, state_hash)
         self._answers = {self._me: state_hash}
@@ -66,17 +66,17 @@ class HashCheck:
         self.prompt_members = set(self._answers)
 
     def on_disconnected(self, member_id: MemberId) -> None:
-        """Stop counting a disconnected peer as one that keeps up with applying.
+        """Remove a disconnected peer from ``prompt_members``, the peers with little apply lag.
 
-        It may be restarting, and would then have many entries to apply.
+        The peer may be restarting, and would then have many entries to apply.
         """
         self.prompt_members.discard(member_id)
 
     def answer(self, applied_index: int, hash_there: int | None) -> list[HashReport]:
-        """On a follower: return the reply to the leader's request for a state hash, if it is due.
+        """On a follower: reply to the leader's request for our state hash at some log index.
 
-        That is so once the requested index is applied. ``hash_there`` is this node's state hash at
-        that index, or None if it is no longer known. The request is then dropped.
+        Returns no message until that index is applied. ``hash_there`` is our state hash at that
+        index. If it is None (not remembered any more), the request is dropped without a reply.
         """
         request = self.request
         if request is None or request.applied_index > applied_index:
@@ -93,7 +93,10 @@ class HashCheck:
     def on_report(
         self, report: HashReport, membership: Membership, *, leads: bool
     ) -> list[HashReport]:
-        """Handle a peer's report of the current term. Check ``halt_reason`` afterwards."""
+        """Handle a peer's state hash message. The message must be from the current term.
+
+        This may halt the node, so check ``halt_reason`` afterwards.
+        """
         if leads:
             return self._on_answer(report, membership.full)
         if report.is_verdict:

@@ -1,27 +1,35 @@
 """Witness: a voter that stores the tail of the log, but no state.
 
 A witness lets a cluster run on two good machines and a small one. It stores, acknowledges and votes
-like any voter. The servers that have the state are called *full*. An entry that one full server and
-the witness hold survives the death of that server. The witness applies nothing, so it needs little
-memory, and it can neither serve callers nor send a snapshot.
+like any voter. The servers that have the state are called *full*. If one full server is down, the
+other commits entries together with the witness, so each entry still has two copies. The witness
+applies nothing, so it needs little memory, and it can neither serve callers nor send a snapshot.
 
 Rule 1: a witness may campaign and win, because it may have the longest log (paper 5.4.1). It leads
 only to bring the others up to date, and transfers the leadership as soon as one has the whole log
 (``Leadership.pick_witness_successor``).
+
 Rule 2: the leadership is never transferred to a witness, and callers are never told that it leads
 (``RaftCore.leader``).
-Rule 3: a witness receives only the position of a snapshot, not its data. It sends no snapshots.
+
+Rule 3: a snapshot for a witness has only the last index, its term and the membership, and no data.
+A witness sends no snapshots.
+
 Rule 4: a cluster has at most one witness, and always a full voter with all committed entries
 (``Membership.reason_not_to_add``, ``RaftCore.change_membership``).
+
 Rule 5: a witness keeps a long log, and drops none of it while no full server leads.
+
 Rule 6: a witness never sets the cluster time, because it does not apply the entries that record the
 offset to Unix time. A leader also ignores the witness's wall clock when it estimates the cluster
 time, because a small machine's clock may have no battery.
+
 Rule 7: the data directory records that a node is a witness. The membership is not enough, because
 it does not list a node that was removed or is yet to be added.
 
-If a full server dies while the other one lacks more entries than the witness's log holds, nothing
-is served until the first one is back. No data is lost.
+One case costs availability, but no data. Full server A dies while full server B is far behind, and
+the witness has already dropped entries that B needs. B can't catch up, so nothing is served until A
+is back.
 """
 
 from __future__ import annotations
@@ -44,7 +52,9 @@ SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
 # The most entries that a witness's log keeps. The log's in-memory index takes up to 24 bytes for
 # each (``raft/storage/wal_index.py``).
 WITNESS_ENTRIES_MAX: Final = 1_000_000
-POSITION_BYTES_MAX: Final = 1024 * 1024  # the largest snapshot accepted; mostly the membership
+# The largest snapshot that a witness accepts. Such a snapshot has no data, so it is little more
+# than the membership.
+POSITION_BYTES_MAX: Final = 1024 * 1024
 
 
 class _EmptyState(State):
@@ -76,10 +86,10 @@ class WitnessMachine(StateFile):
 
 
 class _WitnessSnapshotWriter(FileWriter):
-    """Receives a snapshot on a witness, and rejects it if it is large enough to hold a real state.
+    """Receives a snapshot on a witness, and rejects one that exceeds POSITION_BYTES_MAX.
 
-    A witness is normally sent only a log position. But a leader that has removed it from the
-    cluster no longer knows that it is a witness, and may send the whole state.
+    A witness stores no state, so its snapshots are normally tiny. But a leader that has removed the
+    node from the cluster no longer knows that it is a witness, and may send the whole state.
     """
 
     def write(self, data: bytes) -> None:
@@ -89,5 +99,5 @@ class _WitnessSnapshotWriter(FileWriter):
 
 
 def witness_snapshot_reader(position: Snapshot) -> FileReader:
-    """The snapshot for a witness: the position without the state."""
+    """Return a snapshot to send to a witness: the index, term and membership, but no data."""
     return FileReader(encode_position_only(position))

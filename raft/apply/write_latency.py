@@ -20,9 +20,9 @@ class WritePhases(NamedTuple):
     """The time that a write spent in each phase, in seconds."""
 
     queue: float  # from the request's start until the disk write of its entry began
-    disk: float  # from then until the entry was on this node's disk
-    majority: float  # from then until the entry was committed
-    apply: float  # from then until the state machine had applied the entry
+    disk: float  # from the start of the disk write until the entry was on this node's disk
+    majority: float  # from the end of the disk write until the entry was committed
+    apply: float  # from the commit until the state machine had applied the entry
 
 
 class LatencyTrace:
@@ -33,8 +33,8 @@ class LatencyTrace:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # The latest disk write, which may still be running: (last index, start time, end time). Its
-        # end time is always infinite here.
+        # (last index, start time, infinity) of the disk write that began most recently. The real
+        # end time is recorded in ``_written`` when the write finishes.
         self._writing = -1, math.inf, math.inf
         self.clear()
 
@@ -60,12 +60,13 @@ class LatencyTrace:
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
         """Return how a write's latency divides into queueing, disk, replication and applying.
 
-        The write began at ``began_s``, ended at ``ended_s``, and has its entry at ``index``. Return
-        None if the times of that entry are no longer known, or if it was written before
-        ``began_s``.
+        The client's write lasted from ``began_s`` to ``ended_s``, and its log entry is at
+        ``index``. Returns None if that entry's timestamps were discarded, or if the entry is older
+        than ``began_s``.
         """
-        # Read ``_writing`` before ``_written``. In the other order, the log writer could finish the
-        # disk write and begin the next one in between, and we would find it in neither field.
+        # Read ``_writing`` before ``_written``. In the other order, our entry's disk write could
+        # finish and the next one begin between the two reads. Neither field would then show our
+        # entry's disk write.
         writing = self._writing
         write = _event_for(index, self._written) or _event_for(index, [writing])
         commit = _event_for(index, self._committed)
@@ -75,8 +76,8 @@ class LatencyTrace:
         # With asynchronous replication, a write is answered before it is committed, so there may be
         # no commit yet.
         committed_s = commit[1] if commit else ended_s
-        # There may be no disk write yet, because the followers alone can be the majority that
-        # commits the entry.
+        # This node may not have begun writing the entry to its own disk yet, because a majority of
+        # followers can commit an entry without it.
         write_began_s, written_s = write[1:] if write else (math.inf, math.inf)
         steps = (min(each, ended_s, committed_s) for each in (write_began_s, written_s, ended_s))
         times = accumulate((began_s, *steps, ended_s), max)

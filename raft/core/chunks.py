@@ -4,20 +4,25 @@ As one entry, a command of 60 MiB would fill a link for seconds and block all la
 bytes are logged first, in *chunks* that change nothing. An *end marker* then stands for the
 command. Applying the marker joins the chunks, and the state machine sees one command at that index.
 
-The long commands of one write share a random id, and form one byte stream. An entry of the kind
-CHUNK begins with a big-endian header: u8 type, u64 id, u32 offset, u32 size.
+The long commands of one write share a random id, and are concatenated into one byte stream. An
+entry of the kind CHUNK begins with a big-endian header: u8 type, u64 id, u32 offset, u32 size.
+There are three types:
 
-    type   offset             size               after the header
-    DATA   of this chunk      of the stream      the chunk's bytes
-    END    of the command     of the command     u64: a timestamp to set in the command, or 0
-    DROP   0                  0                  nothing: the write is abandoned
+- DATA is one chunk. The offset is the chunk's position in the stream, and the size is the length of
+  the whole stream. The chunk's bytes follow the header.
+- END is an end marker. The offset and size locate one command in the stream. A u64 follows the
+  header: the timestamp to set in that command, or 0.
+- DROP abandons the write. The offset and size are 0, and nothing follows the header.
 
 Rule 1: a chunk counts only if it starts where the last one ended, so duplicate and late chunks are
 harmless. An end marker executes the command, so it is proposed once, like any command.
+
 Rule 2: the chunks of incomplete writes are part of the state, and are saved and sent with it. So
 the log may be compacted anywhere.
+
 Rule 3: reassembly depends only on the entries, not on how they are batched. The memory limit is the
 same on all servers, too.
+
 Rule 4: an entry changes the buffered chunks only after the state machine has applied it. A version
 that halts at an unknown command leaves them intact for the next version.
 
@@ -44,18 +49,21 @@ INCOMPLETE_BYTES_MAX: Final = 256 << 20
 _HEADER: Final = struct.Struct(">BQII")
 _TIME: Final = struct.Struct(">Q")
 _DATA, _END, _DROP = range(3)
-# The first this many bytes of a chunk are its header. No two buffered chunks have the same header,
-# so a state machine can use it as the key under which it saves the chunk.
+# The length of a chunk's header. No two buffered chunks have the same header, so a state machine
+# can use the header as the key under which it saves the chunk.
 CHUNK_KEY_BYTES: Final = _HEADER.size
 
 
 class ChunkOutcome(Enum):
-    """The result of applying a CHUNK entry, when that entry does not execute a long command."""
+    """The result of applying one piece of a command that is split over several log entries.
+
+    If the final piece executes the command, its result is the command's own result instead.
+    """
 
     KEPT = auto()  # the chunk is buffered now, or was a duplicate of a buffered one
     REFUSED = auto()  # not buffered: memory is short, or earlier chunks are missing
-    # The entry that should execute a long command (its end marker) was applied, but the command's
-    # chunks were not all there. So the command was not executed.
+    # The command's final entry was applied, but some of its earlier chunks were absent, so the
+    # command was not executed.
     MISSING = auto()
 
 
@@ -94,16 +102,15 @@ def split_commands(
 
 
 def with_timestamp(chunk: EntryChunk, now_ms: int) -> EntryChunk:
-    """If ``chunk`` is the end marker of a long command, return it with this timestamp.
+    """Store ``now_ms`` in the final (END) entry of a split command. Other chunks are unchanged.
 
-    The timestamp is set in the command when its chunks are joined. Any other chunk is returned
-    unchanged.
+    When the command is reassembled, ``now_ms`` becomes its timestamp.
     """
     return EntryChunk(chunk[: _HEADER.size] + _TIME.pack(now_ms)) if chunk[0] == _END else chunk
 
 
 def drop_marker(write_id: int) -> EntryChunk:
-    """Return the data of an entry that makes all servers discard this write's chunks."""
+    """Encode a DROP entry, which makes all servers discard the chunks buffered for ``write_id``."""
     return EntryChunk(_HEADER.pack(_DROP, write_id, 0, 0))
 
 
@@ -123,7 +130,7 @@ def validate_chunk(data: bytes) -> None:
 
 @dataclass(slots=True)
 class _IncompleteWrite:
-    """The chunks that have been applied so far for the long commands of one write."""
+    """The chunks buffered so far for one write that is split over several log entries."""
 
     size_bytes: int
     received_bytes: int = 0
@@ -137,7 +144,10 @@ class ChunkAssembler:
     """
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
-        """Restore the chunks that ``saved()`` returned. Raises ValueError if they are malformed."""
+        """Start with the chunks in ``saved``, the result of an earlier assembler's ``saved()``.
+
+        Raises ValueError if they are malformed.
+        """
         self._incomplete: dict[int, _IncompleteWrite] = {}
         # The long command that was just joined from its chunks. It is cached because the state
         # machine may need several calls of ``apply`` to finish it.
@@ -148,10 +158,10 @@ class ChunkAssembler:
                 raise ValueError("a chunk does not follow the one before it")
 
     def saved(self) -> list[bytes]:
-        """Return all buffered chunks of incomplete long commands, to be saved with the state.
+        """Return all buffered chunks, without copying their bytes, to be saved with the state.
 
-        Their bytes are not copied. Each write's chunks must be restored in order. Sorting the list
-        as bytes keeps that order, so the caller may store them in a sorted table.
+        The constructor needs each write's chunks back in order. A chunk begins with its write's id
+        and its offset, so the caller may store the chunks sorted bytewise.
         """
         return [data for write in self._incomplete.values() for data in write.chunks]
 
@@ -166,14 +176,16 @@ class ChunkAssembler:
         apply: Callable[[Sequence[Entry]], Sequence[object]],
         set_timestamp: Callable[[bytes, int], bytes],
     ) -> Sequence[object]:
-        """Apply the first few ``entries``, joining long commands, and return the results.
+        """Pass entries to the state machine, reassembling commands that were split into chunks.
 
-        ``apply`` is ``StateMachine.apply``, and ``set_timestamp`` is ``StateMachine.stamped``.
-        There may be fewer results than entries. The caller then passes the remaining entries again.
+        Only the first few ``entries`` may get applied. One result is returned for each of those,
+        and the caller passes the rest again.
+
+        For the two callbacks, pass the state machine's methods ``apply`` and ``stamped``.
         """
-        # An end marker executes a long command, whose chunks can be joined only after all entries
-        # before the marker are applied. So stop before the next end marker. It will be the first
-        # entry of a later call.
+        # A split command is reassembled at its END entry, which requires all earlier entries to be
+        # applied. So only ``entries[0]`` may be an END entry. Stop before any other; the caller
+        # will pass it again.
         others = takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])
         results = [*apply([self.reassemble(entries[0], set_timestamp), *others])]
         for at, (_, _, kind, data) in enumerate(entries[: len(results)]):
@@ -209,10 +221,10 @@ class ChunkAssembler:
         return write is not None and write.received_bytes == write.size_bytes
 
     def _on_applied(self, data: bytes, result: object) -> object:
-        """Buffer or free chunks after the CHUNK entry with this ``data`` was applied.
+        """Update the chunk buffer for a CHUNK entry that was just applied, and return its result.
 
-        Return what the entry's proposer gets: a ``ChunkOutcome``, or the state machine's
-        ``result``.
+        If the entry executed a reassembled command, that is the state machine's ``result``. For a
+        DATA entry, or a command with missing chunks, it is a ``ChunkOutcome``.
         """
         kind, write_id, offset, size_bytes = _HEADER.unpack_from(data)
         if kind == _DATA:
@@ -222,8 +234,8 @@ class ChunkAssembler:
             if not self._is_complete(write_id):
                 return ChunkOutcome.MISSING
             if offset + size_bytes < self._incomplete[write_id].size_bytes:
-                # Keep the write's chunks, because they include another long command that is yet to
-                # be executed.
+                # One write can hold several split commands, and this was not the last. Keep the
+                # chunks for the remaining commands.
                 return result
         self._incomplete.pop(write_id, None)
         return result

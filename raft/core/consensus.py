@@ -86,7 +86,8 @@ class RaftCore:
         self.member_id = member_id
         self.config = config
         self.is_witness = is_witness
-        # Persistent state (paper figure 2). ``ready`` hands out every change of it.
+        # Persistent state (paper figure 2): the term, the vote and the log. ``ready()`` returns
+        # their changes for the driver to write to disk.
         assert log.last_term <= hard_state.term, "the log's term is ahead of the hard state"
         self.term, self.voted_for = hard_state
         self.log = log
@@ -99,8 +100,9 @@ class RaftCore:
         self.is_serving_leader = False
         self.leader_id: MemberId | None = None
         self._votes: dict[MemberId, bool] = {}  # the answers in the current campaign, by voter
-        # True if this campaign needs the pre-vote of every voter, not just of a majority. A server
-        # that has just started uses such a campaign to find out quickly that nobody leads.
+        # True if this campaign needs the pre-vote of every voter, not just of a majority. A leader
+        # never grants a pre-vote, so a unanimous result proves that nobody leads. A server that has
+        # just started can then skip the election timeout.
         self._needs_unanimous = False
         self._memberships = MembershipLog(member_id, memberships)
         self.membership = self._memberships.latest
@@ -126,8 +128,9 @@ class RaftCore:
         # The last term in which this server led. That is not saved, so after a restart assume that
         # it led the current term if it voted for itself.
         self._led_term = self.term if self.voted_for == member_id else 0
-        # Output that waits for the next call of ``ready``: the messages to send, and the (index,
-        # term) after which the log on disk must restart if a snapshot has replaced it.
+        # Output for the next ``ready()``. ``_messages`` are to be sent. ``_log_base`` is set after
+        # a snapshot has replaced the log: the log on disk must then be emptied, and continue after
+        # that (index, term).
         self._messages: list[Message] = []
         self._log_base: tuple[int, int] | None = None
         # The Ready that the driver is writing to disk, if any.
@@ -141,8 +144,8 @@ class RaftCore:
         # The last term in which this server stopped following the leader, because the leader did
         # not answer the pings of a majority.
         self._given_up_term = 0
-        # While a majority gets no answers from the leader, this is that leader's term, and its
-        # appends are ignored. Otherwise it is -1.
+        # Appends of this term are ignored, because its leader has stopped answering a majority of
+        # the voters. -1 if there is no such term.
         self._ignored_term = -1
         # ``lagging_ticks`` says for how long this follower has failed to keep up with a live
         # leader. ``_lagging_index`` is its commit index at the last check, to see whether that
@@ -162,9 +165,10 @@ class RaftCore:
             self.leader_id = None
             if not self._memberships.may_campaign(self.log.commit_index):
                 if not self.is_removed:
-                    # This server is no voter as far as it knows, so it must not campaign. It sends
-                    # pre-votes anyway and ignores the replies, because a pre-vote makes the leader
-                    # send it the log, from which it learns whether it is a member.
+                    # This server is not a voter as far as it knows, so it must not campaign. But
+                    # its membership may be out of date. So send pre-vote requests anyway, and
+                    # ignore the replies. A leader that receives one starts replicating to us, which
+                    # brings us the latest membership.
                     self._request_votes(pre_vote=True)
             elif self.may_campaign:
                 self._campaign(pre_vote=True)
@@ -249,8 +253,9 @@ class RaftCore:
         if ping.term != self.term or self.role is Role.LEADER or not self.config.early_failover:
             return
         if not ping.is_leader:
-            # The sender does not lead. If we took it for this term's leader, it has stepped down
-            # and can't lead this term again, so treat it like a leader that has died.
+            # The ping says that its sender is not the leader. If that sender is the leader we were
+            # following, it has stepped down and can't lead this term again. React as if it had
+            # died.
             self.on_leader_died(ping.sender)
         elif ping.is_answer and self.leader_id is None and self._given_up_term == self.term:
             # The suspected leader has answered before another was elected, so follow it again.
@@ -308,8 +313,8 @@ class RaftCore:
         """
         if self.leadership.steps_down_after_transfer:
             return
-        # If a transfer is already running, put its target first in the list, because that server
-        # may have been sent TimeoutNow.
+        # Order the candidates for the next leader. If a leadership transfer is already running,
+        # keep its target as the first choice, because that server may have been sent TimeoutNow.
         present = self.leadership.transferee
         transferees = sorted(self.list_transferees(), key=lambda each: each != present)
         if transferees and self.is_serving_leader and self.committed_in_own_term:
@@ -391,16 +396,17 @@ class RaftCore:
         )
 
     def _answer_older_term(self, message: Message) -> None:
-        """Tell a leader or a candidate of an older term that there is a newer one.
+        """Handle a message from an older term.
 
-        Answers from an older term are ignored: what they say may no longer be true of this term.
+        A request gets a rejection that carries our term. A reply is dropped, because it is out of
+        date.
         """
         match message:
             case AppendEntries() | SnapshotChunk() | LegacyChunk():
-                # Reply with our term, and with 0 instead of the message's heartbeat round number.
-                # By the time the reply arrives, its receiver may lead our term, in which the round
-                # numbers start again. It would take the old number as an answer to a new heartbeat,
-                # and wrongly confirm reads with it (thesis 6.4).
+                # Reply with our term. Send 0 as the heartbeat number, and do not echo the
+                # request's. The old leader may be re-elected in our term before the reply arrives,
+                # and heartbeat numbers restart in each term. It could mistake an echoed number for
+                # an answer to a new heartbeat, and wrongly confirm a read (thesis 6.4).
                 self._messages.append(
                     AppendReply(self.member_id, message.sender, self.term, False, 0, 0)
                 )
@@ -449,9 +455,10 @@ class RaftCore:
             self.term += 1
             # The own vote is counted only in ``advance``, once it is on disk.
             self.voted_for = self.member_id
-            # This only postpones the next startup pre-vote. The election timer is not reset, as it
-            # is after a vote for another server. If messages are slow and bursty, two candidates
-            # would otherwise restart their timers together and split the vote again and again.
+            # If this server has just started, postpone its next pre-vote until this election can
+            # finish. Deliberately leave the election timer running, unlike after voting for another
+            # server. With slow, bursty messages, two candidates could reset their timers at the
+            # same moment, and split the vote again and again.
             self._timer.on_voted()
         self._request_votes(pre_vote=pre_vote, transfer=transfer)
 
@@ -482,9 +489,9 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
-        # After the leader's death, the servers campaign one after another. This candidate's log is
-        # behind ours, so we refuse it. If a majority takes the votes of all surviving voters, as in
-        # a cluster of three, the candidate can't win. Then start our own campaign earlier.
+        # After the leader's death, the servers take turns to campaign. In a cluster of two or
+        # three, a candidate needs the vote of every survivor. We have refused this candidate
+        # because its log is behind ours, so it can't win. Move our own turn forward.
         if not up_to_date and len(self.membership.voters) - 1 <= self.membership.quorum:
             self._timer.on_candidate_lost()
         self._answer_vote(message, granted=granted)
@@ -508,8 +515,9 @@ class RaftCore:
     def _count_vote(self, voter: MemberId, granted: bool) -> None:
         self._votes[voter] = granted  # by voter, so that a repeated answer counts once
         if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):
-            # A voter that has not granted the pre-vote may be a live leader. So wait for its
-            # answer, or for the next pre-vote.
+            # Just after startup, a majority is not enough: any voter that has not granted the
+            # pre-vote may be a live leader. Keep waiting for the remaining grants, or for the next
+            # attempt.
             return
         if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
             if self.role is Role.PRE_CANDIDATE:
@@ -659,8 +667,8 @@ class RaftCore:
     def propose(self, payloads: Sequence[bytes], *, mark: bytes = b"") -> int:
         """Append commands to the log, and return the index of the first one.
 
-        If ``mark`` is given, a MARK entry with that data precedes the commands. It tells a follower
-        which of its forwarded proposals they belong to.
+        ``mark`` is given for commands that a follower has forwarded. It is logged as a MARK entry
+        just before them, so that the follower recognizes its commands when it applies the log.
 
         Raises NotLeaderError, NoLeaderError or BusyError; then nothing was appended.
         """
@@ -810,8 +818,8 @@ class RaftCore:
     def is_removed(self) -> bool:
         """Whether a committed membership change has removed this server from the cluster.
 
-        This is False on a removed server that never received the entry that added it, because its
-        log looks like that of a server which is yet to be added.
+        A server that was added and removed before it received any log can't know that. Its log
+        looks as if it were still waiting to be added, so the result is False.
         """
         return not self._has_vote and self._memberships.is_removed(self.log.commit_index)
 
@@ -896,10 +904,11 @@ class RaftCore:
         if others := [*filter(self.may_take_over, leadership.next_transferees)]:
             self._set_transferee(others)
         elif not self._is_transferee_notified or transferee in self.detector.local.down_links:
-            # End the transfer now, so that writes resume. This branch leaves out a transferee that
-            # was sent TimeoutNow and is silent but still connected. That server will campaign when
-            # it wakes up, and can win only if nothing was written meanwhile. So its transfer runs
-            # until the deadline.
+            # End the leadership transfer now, so that writes resume.
+            #
+            # Otherwise the target has been sent TimeoutNow and is still connected, only silent. It
+            # will campaign when it wakes up, and can win only if nothing new was written. So in
+            # that case the transfer runs until its deadline.
             leadership.transfer_until_ticks = leadership.now_ticks
 
     def _continue_leader_transfer(self) -> None:
@@ -919,8 +928,8 @@ class RaftCore:
             return
         progress = self.leadership.progress[target]
         if self.leadership.now_ticks - progress.heard_ticks >= self.config.suspicion_ticks_min:
-            # The target has not answered recently. Send a heartbeat to get a sign of life from it,
-            # unless an earlier heartbeat is still unanswered.
+            # The intended new leader has not answered recently. Check that it is alive with a
+            # heartbeat, unless one is already unanswered.
             if progress.acked_round >= progress.due_round:
                 self.leadership.start_round()
         elif progress.match_index == self.log.last_index:
@@ -941,9 +950,9 @@ class RaftCore:
     def may_compact_log(self) -> bool:
         """Whether entries may be dropped from the front of the log.
 
-        This is False only on a witness, which stores the log but no state, while it leads or knows
-        no leader. The other servers may then need its entries to catch up, and it has no snapshot
-        to send instead.
+        Always True on an ordinary server. A witness (a voter with a log but no state) can't send
+        snapshots, so others may need its entries to catch up. It compacts only while an ordinary
+        server is the leader.
         """
         return not self.is_witness or self.serving_id is not None
 
@@ -997,9 +1006,9 @@ class RaftCore:
             commit_index = self.log.commit_index
             self.truncated_count += max(0, self.log.last_index - index)
             if self.log.last_index > commit_index and self.log.last_term == self._led_term:
-                # Tell the operator that entries are discarded which this server appended as leader
-                # and did not see commit. The next leader may have committed some of them, so the
-                # number that is really lost may be lower.
+                # The snapshot replaces our log, whose end has entries from our own time as leader.
+                # We never saw them commit, so tell the operator. The count is an upper bound,
+                # because the next leader may have committed some of them.
                 uncommitted = self.log.last_index - commit_index
                 self._log_events.append(f"rolled back entries={uncommitted} at most")
             self.log.reset(index, term)
@@ -1029,7 +1038,8 @@ class RaftCore:
     def is_term_durable(self) -> bool:
         """Whether the current term is on disk.
 
-        If so, a message that promises nothing but the term may be sent without waiting for a write.
+        If so, a message that depends on no other persistent state (no vote, no log entry) can be
+        sent without waiting for a disk write.
         """
         return self._saved_hard_state.term == self.term
 

@@ -4,12 +4,17 @@ The decision uses the pings of ``raft/core/failure_detector.py``, even with ``ea
 A server *hears* a peer while that peer answers its pings. A mistake here causes no election, so
 this module can give up on a peer sooner than the failure detector does.
 
-Rule 1: a server is cut off if it hears neither a majority nor a leader that hears a majority. It is
-also cut off if another voter hears a leader and this server does not.
-Rule 2: if nobody hears the leader, no follower counts as cut off for that, because its clients
-would be no better off at another follower.
-Rule 3: time in which this server did not read its sockets does not count as a peer's silence, and
-a busy peer is given more time.
+Rule 1: a server is cut off in two cases:
+
+- It does not hear a majority. (It is excused if it hears the leader, and the leader hears a
+  majority.)
+- It does not hear the leader, although another voter does.
+
+Rule 2: a leader that nobody hears does not make its followers count as cut off. Their clients would
+be no better off at another follower.
+
+Rule 3: time in which this server did not read its sockets does not count as a peer's silence, and a
+busy peer is given more time.
 
 No I/O.
 """
@@ -26,16 +31,19 @@ from raft.core.ready import RaftConfig
 # A peer counts as out of contact once a ping to it has been unanswered for this long plus the
 # network's round trip time.
 UNHEARD_TICKS: Final = 65
-# If this server or the peer is busy, a ping may stay unanswered for this many times the peer's
-# longest recent round trip, even if that exceeds UNHEARD_TICKS.
+# While this server or the peer is busy, the ping timeout may grow to this factor times the peer's
+# longest recent round trip.
 LONGEST_ROUND_TRIPS: Final = 2
-# A server tells its peers that it hears the leader for this long after the leader's last answer.
+# For this long after the leader has answered one of its pings, a server reports "I hear the leader"
+# to its peers.
 HEARD_MS: Final = 250
-# So a peer's "I hear the leader" may be out of date. This server believes it only after it has had
-# no answer from the leader for this long itself, which is more than HEARD_MS plus a ping interval.
+# A peer's report "I hear the leader" can be stale by up to HEARD_MS plus a ping interval. This
+# server ignores such reports until it has had no answer from the leader for DOUBT_TICKS, which is
+# longer than that.
 DOUBT_TICKS: Final = 40
-# If a peer then goes on hearing the leader for this long, the leader is alive and this server is
-# cut off.
+# After DOUBT_TICKS without an answer from the leader, this server watches its peers for this much
+# longer. If a peer still gets answers from the leader, the leader is alive and this server is cut
+# off.
 BYPASSED_TICKS: Final = 35
 
 
@@ -47,19 +55,19 @@ class Contact:
 
     def __init__(self, member_id: MemberId, config: RaftConfig) -> None:
         self._member_id, self._tick_ms = member_id, config.tick_ms
-        self._ticks_max = config.election_ticks_min  # the most that any ping may stay unanswered
+        self._ticks_max = config.election_ticks_min  # the upper limit of the ping timeout
         # For how long this server has known no leader, or has waited for the leader to answer a
         # ping.
         self.leaderless_ticks = 0
-        # For how long another voter has reported answers from the leader while this server has got
-        # none.
+        # For how long the leader has been answering another voter's pings, but not ours.
         self._bypassed_ticks = 0
-        # Whether clients should move to another server, and whether the leader has stopped
-        # answering this server. ``tick`` updates both.
+        # ``is_cut_off``: clients should move to another server. ``is_leader_silent``: the leader
+        # has stopped answering our pings. ``tick`` updates both.
         self.is_cut_off = False
         self.is_leader_silent = False
-        # On a follower: whether the leader has just answered a ping, and said that a majority
-        # answers its own pings. On the leader: whether a majority answers its pings.
+        # True if this server is in touch with a leader that reaches a majority. A follower learns
+        # that from the leader's latest answer to its ping. The leader checks the answers to its own
+        # pings.
         self.hears_leader = False
 
     def tick(
@@ -113,8 +121,8 @@ class Contact:
         if report is not None and report.is_in_long_work:
             limit_ticks = self._ticks_max
         elif is_busy or (report is not None and report.is_busy):
-            # Under load, allow a multiple of the peer's longest round trip. Cap that, because the
-            # longest round trip may have been caused by a hang or a partition.
+            # Under load, raise the ping timeout to a multiple of the peer's longest round trip. Cap
+            # it at SILENT_TICKS, because that round trip may have spanned a hang or a partition.
             busy_ticks = min(LONGEST_ROUND_TRIPS * peer.longest_ms // self._tick_ms, SILENT_TICKS)
             limit_ticks = max(limit_ticks, busy_ticks)
         return peer.unheard_ticks >= min(limit_ticks, self._ticks_max)

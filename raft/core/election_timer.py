@@ -4,19 +4,18 @@
 timeout is randomized each time, between a minimum and a maximum, so usually one server times out
 first and wins. With equal timeouts, the vote could split again and again.
 
-**Startup.** Servers that start together don't know who leads, though a leader may be alive. If a
-majority of them could elect another at once, they would depose a healthy leader. But a leader never
-votes for another server. So if *every* voter would vote for this one, there is no leader, and it
-need not wait for the timeout. Until it hears a leader, a server that has just started therefore
-repeats a unanimous pre-vote after short random pauses. If a voter is down, that fails, and the
-usual timeout applies.
+**Startup.** A server that has just started does not know whether there is a leader. Waiting a whole
+timeout to find out is slow, but campaigning at once could depose a healthy leader. So the server
+asks for pre-votes, and goes on only if *every* voter grants one. A leader never grants a pre-vote,
+so a unanimous result proves that there is none. The server repeats this after short random pauses,
+until it hears a leader. If a voter is down, the pre-vote fails, and the usual timeout applies.
 
 **Leader death.** With evidence that the leader's process is gone, nobody has to wait for the
 timeout. But all servers learn of it at once, and randomness would separate them by only a few
-milliseconds. So they campaign in the order of their ids, some ticks apart. A server that has not
-won waits for the replies, then campaigns again with twice the spacing. After a few attempts it
-falls back to the usual timeout. The first candidate may lack the last entries. If it can't win for
-that reason, the server that refused its vote campaigns one position earlier.
+milliseconds. So they take turns to campaign, in the order of their ids and some ticks apart. A
+server that has not won waits for the replies, then campaigns again with twice the spacing. After a
+few attempts it falls back to the usual timeout. The first candidate may be unable to win because
+its log is behind. A server that refuses it for that reason does not wait out that candidate's turn.
 
 Time is a count of ticks, and the random generator is passed in. Only the core uses this module.
 """
@@ -50,7 +49,8 @@ class ElectionTimer:
         # pre-votes to find out whether anybody leads. This counts down that startup phase, and is 0
         # afterwards.
         self._start_ticks = config.election_ticks_min - 1
-        self._pause_ticks = self._random_startup_ticks()  # until the startup phase's next pre-vote
+        # The ticks left until a newly started server sends its next pre-vote.
+        self._pause_ticks = self._random_startup_ticks()
 
     def tick(self) -> bool:
         """Advance by one tick. On timeout, restart the timer and return True."""
@@ -99,7 +99,7 @@ class ElectionTimer:
     def on_voted(self) -> None:
         """Note that this server has voted, and give that election time to finish.
 
-        This postpones the next of the pre-votes that a server repeats just after its start.
+        A newly started server sends pre-votes at short intervals. This call postpones the next one.
         """
         self._pause_ticks += self._config.vote_ticks
 
@@ -115,23 +115,27 @@ class ElectionTimer:
     def on_leader_died(self, rank: int) -> None:
         """Shorten the election timeout, because the leader is known to be dead.
 
-        To avoid a split vote, the servers campaign in turn. ``rank`` of them go before this one.
+        To avoid a split vote, the servers take turns to campaign. ``rank`` is this server's place
+        in that order, where 0 goes first.
         """
         self._rank = rank
         self._attempts = DEAD_LEADER_ATTEMPTS_MAX
         self.restart()
 
     def on_candidate_lost(self) -> None:
-        """Move this server's campaign one position forward, because an earlier candidate can't win.
+        """Campaign one turn sooner, because a candidate ahead of this server can't win.
 
-        After the leader's death, the servers campaign in turn. This method has an effect only
-        before this server's first such campaign.
+        After the leader's death, the servers take turns to campaign. This call has an effect only
+        while this server is waiting for its first turn.
         """
         if self._attempts == DEAD_LEADER_ATTEMPTS_MAX and self._rank > 0:
             self._rank -= 1
             self.timeout_ticks -= self._config.dead_leader_ticks
 
     def on_election_won(self) -> None:
-        """End any shortened timeouts, so that the normal one applies after stepping down."""
+        """Go back to the normal election timeout, for when this server is a follower again.
+
+        The timeout may have been shortened at startup or after a leader's death.
+        """
         self._attempts = 0
         self._start_ticks = 0

@@ -28,33 +28,34 @@ class EntryKind(IntEnum):
     MARK = 3
     CHUNK = 4  # a piece of a long command (``raft/core/chunks.py``)
     PART = CHUNK  # an alias for code written against version 0.6.0
-    # The protocol number that all members support, in decimal digits
-    # (``raft/apply/file_state.py``).
+    # An entry that records the newest protocol version that all members support. Its data is that
+    # version number in decimal digits (``raft/apply/file_state.py``).
     PROTOCOL = 5
 
 
 class EntryChunk(bytes):
-    """The data of a CHUNK entry, which is a piece of a long command.
+    """One piece of a command that is too long for a single log entry.
 
-    A proposal is a list of bytes objects. This subclass marks those that are not ordinary commands.
+    Proposing bytes of this subclass creates a CHUNK entry instead of a COMMAND entry.
     """
 
     kind = EntryKind.CHUNK
 
 
 class AgreedProtocol(bytes):
-    """The data of a PROTOCOL entry, which records the protocol number that all members support.
+    """The newest protocol version that all members support, in decimal digits.
 
-    A proposal is a list of bytes objects. This subclass marks those that are not ordinary commands.
+    Proposing bytes of this subclass creates a PROTOCOL entry instead of a COMMAND entry.
     """
 
     kind = EntryKind.PROTOCOL
 
 
 def entry_kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
-    """Return the kind of entry that ``data`` must be logged as.
+    """Return the kind of log entry to create for ``data``.
 
-    An ``EntryChunk`` or an ``AgreedProtocol`` has its own kind. Plain bytes get the kind ``usual``.
+    Subclasses of bytes such as ``EntryChunk`` say so in their attribute ``kind``. For plain bytes,
+    the result is ``usual``.
     """
     return getattr(data, "kind", usual)
 

@@ -35,36 +35,37 @@ from raft.core.peer_health import SILENT_TICKS, STALL_MS, PeerHealth
 from raft.core.ready import RaftConfig, Role
 
 PING_TICKS: Final = 10
-# The most ticks that one call counts. A larger step means that this server itself was not running,
-# and that time must not count as a peer's silence.
+# ``tick`` advances by at most this many ticks in one call. A bigger jump means that this server
+# itself was paused, and that time must not count as a peer's silence.
 TICKS_AT_ONCE_MAX: Final = 12
-ACTIVE_TICKS: Final = 500  # a server keeps pinging for this long after a client's request
-# A server without requests of its own pings for this long after a peer's ping has said that the
-# peer has requests.
+# Servers ping each other only while the cluster is in use, to detect failures fast. A server keeps
+# pinging its peers for this long after a client's last request.
+ACTIVE_TICKS: Final = 500
+# When a peer reports that it has client requests, an idle server also pings, for this long.
 JOINED_TICKS: Final = 100
-# An idle server normally sends no pings. When the application asks whether the server is cut off,
-# it does ping, but at most once in this many ticks.
+# An idle server normally sends no pings. But if the application asks whether the server is cut off
+# from the cluster, the server pings to find out. This is the shortest interval between those pings.
 ASKED_TICKS: Final = 50
-# If the application asks whether this server is cut off, and the leader has been silent or unknown
-# for this long, the server starts pinging at the full rate.
+# An idle server starts pinging every PING_TICKS if the application checks its availability while
+# the leader has been silent or unknown for this long.
 ASKED_DOUBT_TICKS: Final = 20
 # Every fifth ping fills a packet, because some broken links lose only large ones.
 PADDED_EVERY: Final = 5
 PADDING: Final = bytes(1500)
 # A leader is not suspected until it has been silent for this many of its typical round trips.
 ROUND_TRIPS_MIN: Final = 10
-# A busy leader is not suspected until it has been silent for this many times its longest recent
-# round trip.
+# If the leader reports high load, it is suspected only after a silence of this factor times its
+# longest recent round trip.
 LONGEST_ROUND_TRIPS_MIN: Final = 4
 # A peer may be silent for one ping interval plus this many times its longest recent round trip
 # before it counts as failed.
 NOISE_FACTOR: Final = 2
-# The cap on the silence that NOISE_FACTOR allows. Even if an earlier stall has made the longest
-# round trip large, a failover then fits within a client's timeout of one second.
+# A peer's ping timeout grows with its longest recent round trip (NOISE_FACTOR). This caps that
+# growth, so that a failover still fits within a client's timeout of one second.
 MARGIN_TICKS_MAX: Final = 60
-# A busy leader may be silent for several of its longest round trips, but at most this long if
-# another voter already suspects it. A leader's load delays all followers alike. So if another
-# follower has run out of patience, this server's long round trips were not caused by that load.
+# A leader under load is given extra time to answer pings, based on the round trips that we have
+# measured. That time is capped at this value once another voter suspects the leader. Load on the
+# leader would delay all followers alike, so our longer round trips must have another cause.
 SECONDED_MS_MAX: Final = 1500
 # A link between two voters must work for this long to count as good, or fail for this long to count
 # as cut.
@@ -72,7 +73,7 @@ LINK_EVIDENCE_MS: Final = 3000
 # A peer counts as slow if late answers came from it in at least this many of the last ten seconds,
 # while the fastest other peer was hardly ever late.
 LATE_SECONDS_MIN: Final = 4
-# To decide whether the leader is slow, only the late answers of this many seconds are counted.
+# To decide whether the leader is slow, count its late ping answers over the last this many seconds.
 COMPLAINT_WINDOW_S: Final = 5
 
 
@@ -113,14 +114,15 @@ class FailureDetector:
         self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
         self.local = LocalHealth()
         self.contact = Contact(core.member_id, core.config)
-        # True if the application has asked since the last tick whether this server is cut off. The
-        # next tick then pings the peers even if the server is idle. Any thread may set it.
+        # Set when the application checks this server's availability. The next tick clears it, and
+        # pings the peers even if the server is idle. Any thread may set it.
         self.is_asked = False
         self.now_ms = 0  # the time passed to the latest call
         # When this server last resumed after it had not run for a while, as after SIGSTOP.
         self._awake_since_ms = -math.inf
-        # For how many more ticks this server keeps pinging. The first counter is for its own
-        # clients' requests, and the second for requests that a peer has reported.
+        # A server pings only while one of these countdowns is positive. A request from its own
+        # clients restarts ``_active_ticks``. A peer's report that it has requests restarts
+        # ``_joined_ticks``.
         self._active_ticks = self._joined_ticks = 0
         self._ticks_since_ping = 0
         self._pings_count = 0
@@ -138,7 +140,8 @@ class FailureDetector:
         self._doubt_ticks = 0
         self._seen_commit_index = 0
         self.suspects_leader = False
-        # The peers that answer pings late while another peer does not. ``_judge`` updates this.
+        # The peers that answer pings late. A peer is listed only if some other peer answers on
+        # time, which shows that the delay is not ours. ``_judge`` updates this.
         self.slow_peers: frozenset[MemberId] = frozenset()
         # The round trip to the leader. On the leader itself: the round trip to the nearest voter.
         self.network_delay_ms = 0
@@ -153,9 +156,9 @@ class FailureDetector:
         self.local = local
         ticks = min(ticks, TICKS_AT_ONCE_MAX)
         is_asked, self.is_asked = self.is_asked, False
-        # The application wants to know whether this server is cut off, and the leader is silent.
-        # Start pinging at the full rate, because only the other voters' answers can tell whether
-        # the leader has failed or just our link to it.
+        # The application is checking this server's availability, and the leader is silent. Either
+        # the leader is down, or only our link to it is. The other voters can tell us which, so
+        # start pinging every PING_TICKS.
         is_in_doubt = is_asked and self.contact.leaderless_ticks >= ASKED_DOUBT_TICKS
         is_needed = local.has_requests or is_in_doubt
         self._active_ticks = ACTIVE_TICKS if is_needed else self._active_ticks - ticks
@@ -191,8 +194,8 @@ class FailureDetector:
             interval_ticks = self._core.config.heartbeat_ticks if any(view) else math.inf
         if view == self._sent_view and self._ticks_since_ping < interval_ticks:
             if not self.is_active:
-                # No ping is due, but judge the peers anyway. Old measurements must expire, and
-                # pings from the peers may have reported new problems.
+                # No ping is due, but still update the lists of slow peers and cut links. Old
+                # measurements must expire, and the peers' own pings may have reported new problems.
                 self._judge()
             return []
         self._sent_view = view
@@ -219,10 +222,11 @@ class FailureDetector:
         self._set_time(now_ms)
         if self._core.membership.is_voter(ping.sender):
             self.peers[ping.sender].on_report(ping, now_ms, self._awake_since_ms)
-        # Start pinging if the sender has client requests. A leader also starts if the sender
-        # reaches all voters, because the sender may be pinging for a third server that has requests
-        # and that the leader can't reach. Followers must not do that, or the servers would keep
-        # each other pinging after the requests have ended.
+        # Start pinging if the sender has client requests.
+        #
+        # A leader must also notice requests on a server that it can't reach. A sender that reaches
+        # all voters may be pinging because of such a server, so the leader joins in then too.
+        # Followers must not do that, or the servers would keep each other pinging forever.
         if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
@@ -302,18 +306,18 @@ class FailureDetector:
         )
 
     def reports(self) -> Iterator[Ping]:
-        """Yield each voter's latest ping or answer, if it is recent and of the current term."""
+        """Yield the last ``Ping`` from each voter, unless it is old or from another term."""
         for peer in self.peers.values():
             report = peer.fresh_report(self.now_ms)
             if report is not None and report.term == self._core.term:
                 yield report
 
     def standing_report(self, member_id: MemberId) -> Ping | None:
-        """Return a peer's latest ping or answer, or None if that is older than an election timeout.
+        """Return the last ``Ping`` from a peer, or None if it is older than an election timeout.
 
-        Use this to learn of a peer's lasting problems, such as a bad disk. In an idle cluster the
-        peer repeats those only once per heartbeat interval, so the one-second limit of ``reports``
-        would often miss them.
+        Use this to learn of a peer's lasting problems, such as a bad disk. In an idle cluster, a
+        peer with a problem pings only once per heartbeat interval. ``reports()`` ignores pings
+        older than a second, so it would often miss the problem.
         """
         config, peer = self._core.config, self.peers.get(member_id)
         age_ms_max = config.election_ticks_min * config.tick_ms
@@ -354,25 +358,24 @@ class FailureDetector:
         noise_ms = math.inf if self.local.is_loop_late else peer.noise_ms
         noise_ticks = noise_ms / config.tick_ms
         ticks = min(PING_TICKS + NOISE_FACTOR * noise_ticks, MARGIN_TICKS_MAX)
-        # Whatever the cap says, allow a silence as long as the peer's longest recent round trip.
-        # Otherwise a leader that stalls regularly would be deposed each time.
+        # Always allow at least the peer's longest recent round trip, even beyond MARGIN_TICKS_MAX.
+        # Otherwise a leader that stalls regularly would be deposed at each stall.
         ticks = max(ticks, PING_TICKS + noise_ticks)
         return max(min(ticks, config.suspicion_ticks), config.suspicion_ticks_min)
 
     def _suspicion_ticks(self, leader: PeerHealth) -> float:
-        """Return for how many ticks the leader may be silent, given its distance and load.
+        """Return a ping timeout for the leader, in ticks, based on network latency and its load.
 
-        The leader is suspected only when both this limit and that of ``_silence_ticks`` have
-        passed.
+        ``_silence_ticks`` computes a second timeout. The leader is suspected after the longer one.
         """
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
         wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms
         if report is not None and report.is_busy:
-            # Allow a busy leader a multiple of its longest round trip. If it has had such a delay
-            # during its term without being replaced, the delay is normal for its load. A long delay
-            # from before its term may have been a hang, so that is left out.
+            # A busy leader's timeout is a multiple of its longest round trip. Only round trips
+            # since its election count in full: it stayed leader through them, so they are normal
+            # for its load. An earlier long round trip may have been a hang.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
             busy_ms = LONGEST_ROUND_TRIPS_MIN * longest_ms
             if busy_ms > SECONDED_MS_MAX and any(each.suspects_leader for each in self.reports()):
@@ -418,7 +421,7 @@ class FailureDetector:
         return not is_excused or peer.silent_ticks >= self._core.config.election_ticks_min
 
     def is_overdue(self, member_id: MemberId) -> bool:
-        """Whether this peer has been silent for so long that it would be suspected if it led."""
+        """Whether this peer has left our pings unanswered beyond the timeout used for a leader."""
         peer = self.peers.get(member_id)
         if peer is None or peer.silent_ticks < self._silence_ticks(peer):
             return False
@@ -471,10 +474,10 @@ class FailureDetector:
         }
 
     def _delay_ms(self, peer: PeerHealth) -> int:
-        """Return the part of the round trip to this peer that is due to the network.
+        """Estimate the pure network round trip to this peer, without time spent in queues.
 
-        That is normally the shortest round trip of the last ten seconds. If either server is busy,
-        even that one includes queueing, so the shortest of the last 10 to 20 minutes is used.
+        Normally use the shortest round trip of the last ten seconds. If either server is busy, all
+        of those may include queueing, so use the shortest of the last 10 to 20 minutes.
         """
         is_loaded = self.local.is_busy or (peer.report is not None and peer.report.is_busy)
         return peer.baseline_ms if is_loaded else peer.shortest_ms
@@ -491,9 +494,10 @@ class FailureDetector:
 
     @property
     def cut_links(self) -> list[frozenset[MemberId]]:
-        """The pairs of other voters that are alive, but can't reach each other.
+        """The pairs of voters that are both alive, but can't reach each other.
 
-        A pair is listed once that has lasted for LINK_EVIDENCE_MS.
+        A link is listed after it has been down for LINK_EVIDENCE_MS. This server's own links are
+        not listed.
         """
         until_ms = self.now_ms - LINK_EVIDENCE_MS
         return [link for link, since_ms in self._cut_since_ms.items() if since_ms <= until_ms]
@@ -506,7 +510,8 @@ def failures_tolerated_despite(
 ) -> int:
     """Return how many of the ``alive`` voters may fail, given the links that are cut.
 
-    After the failures, some voter other than the witness must still reach a majority.
+    The cluster survives if some remaining voter can lead, which requires working links to a
+    majority. The witness can't be that leader, because it has no data.
     """
 
     def can_serve(left: set[MemberId]) -> bool:

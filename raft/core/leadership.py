@@ -54,9 +54,9 @@ from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 # How many appends with entries may be unanswered at one follower. While one is in flight, new
 # entries accumulate for the next. With a higher limit, most messages would carry a single entry.
 INFLIGHT_MESSAGES_MAX = 1
-# How many appends may be unanswered at a follower whose answer is late, because it is far away or
-# its disk is slow. It acknowledges only what is on its disk. Sending further appends without
-# waiting (pipelining) lets it apply committed entries from memory in the meantime.
+# The limit on unanswered appends while pipelining. The leader pipelines to a follower that replies
+# late, because of distance or a slow disk. That follower can then apply committed entries from
+# memory while its disk catches up.
 PIPELINED_MESSAGES_MAX = 4096
 # A follower can ask the leader to send it each new commit index without the usual delay. Such a
 # subscription lasts this long. See raft/requests/commit_subscription.py.
@@ -96,29 +96,32 @@ class Progress:
         # True if the follower needs entries that this leader has dropped, and this leader is a
         # witness. A witness stores only the log, so it has no snapshot to send instead.
         self.is_stranded = False
-        # When this leader, if it is a witness, last sent the follower TimeoutNow.
+        # The tick at which this follower was last sent TimeoutNow. Used only while a witness is the
+        # leader.
         self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
-        # A client of the follower waits for the entries up to this index, so the follower is told
-        # without delay when they commit. It is infinite while the follower has subscribed to all
-        # commits. It starts at the first entry of this term, because a follower learns from that
-        # entry's commit whether the writes that it forwarded to earlier leaders are lost.
+        # Commits up to this index are sent to the follower without the usual delay, because one of
+        # its clients is waiting for them. Infinity means all commits (a ``CommitSubscription``).
+        #
+        # The initial value is this term's first entry. Once that entry commits, the follower knows
+        # which of the writes that it forwarded to earlier leaders were lost.
         self.awaited_index: float = next_index
         self.subscribed_until_ticks = 0
         # True if the last commit reached a majority without this follower. Such a *spare* gets its
         # entries with a delay, in larger batches (raft/core/replication_policy.py).
         self.is_spare = False
-        # When the follower was last sent entries, and until when new ones may be held back.
+        # ``sent_s`` is when entries were last sent to the follower. Until ``delay_end_s``, new
+        # entries may be delayed, to send them as one batch.
         self.sent_s = self.delay_end_s = -math.inf
-        # The number of the heartbeat round in which match_index last grew. It tells a delayed
-        # rejection from data loss: if the follower rejects an index that it has acknowledged, in
-        # reply to a later round, it has lost entries. That happens if an old copy of its directory
-        # was restored, or its disk did not honor a sync.
+        # The heartbeat round in which match_index last grew. It is needed when the follower rejects
+        # an index that it had acknowledged. A rejection from an earlier round is only a delayed
+        # message. A rejection from a later round means that the follower has lost entries: an old
+        # copy of its directory was restored, or its disk did not honor a sync.
         self.matched_round = 0
         self.has_lost_entries = False
-        # Heartbeats are sent in numbered rounds. These are the newest round that this follower
-        # should be sent, the newest that it was sent, and the newest that it has answered.
+        # Heartbeats are sent in numbered rounds. For this follower, ``due_round`` is the round to
+        # send, ``sent_round`` the last one sent, and ``acked_round`` the last one answered.
         self.due_round = 0
         self.sent_round = 0
         self.acked_round = 0
@@ -126,8 +129,8 @@ class Progress:
         self.disk_space = DiskSpace.PLENTY
         # When the follower last answered, as a value of ``Leadership.now_ticks``.
         self.heard_ticks = now_ticks
-        # A learner catches up in rounds (raft/core/learners.py). Its current round ends when it has
-        # the entry at catch_up_index, and began at catch_up_since_ticks.
+        # A learner catches up in rounds (raft/core/learners.py). The current round began at
+        # ``catch_up_since_ticks``. It ends when the learner has the entry at ``catch_up_index``.
         self.catch_up_index = next_index - 1
         self.catch_up_since_ticks = now_ticks
         # Since when a learner has been trying to catch up. This restarts when it has installed its
@@ -160,8 +163,8 @@ class Progress:
     def needs_empty_append(self, commit_index: int) -> bool:
         """Whether an append without entries is due, as a heartbeat or to carry a new commit index.
 
-        The follower can't commit beyond the last entry that it was sent. So a commit index that
-        rises only beyond that entry is no reason to send.
+        The commit index is first capped at the last entry sent to the follower, because the
+        follower can't commit entries that it does not have.
         """
         if self.sent_round < self.due_round:
             return True
@@ -260,23 +263,23 @@ class Leadership:
         self._round_began_ticks = 0
         # The value that ``round`` had at the last tick.
         self._round_at_tick = 0
-        # ``unconfirmed_ticks`` says for how long heartbeats have been waiting for a majority's
-        # answer without any round being confirmed. ``_confirmed_at_tick`` is the value that
-        # ``confirmed_round`` had at the last tick.
+        # ``unconfirmed_ticks`` is how long the leader has been waiting in vain for a majority to
+        # answer a heartbeat. ``_confirmed_at_tick`` is ``confirmed_round`` as of the last tick, to
+        # detect progress.
         self.unconfirmed_ticks = self._confirmed_at_tick = 0
         # A read needs a heartbeat round that a majority answers. These are the newest round that
         # was started for reads, and the newest round that a read waits for.
         self._read_round = self._wanted_round = 0
-        # Servers that get the log although they are not members, because they were removed or are
-        # about to be added. For each: the tick at which replication to it ends, and its match_index
-        # when that deadline was set.
+        # Non-members that are still sent the log, because they were just removed or are about to be
+        # added. Each maps to (the tick at which sending stops, its match_index when that deadline
+        # was set). A higher match_index at the deadline shows that the server is making progress.
         self._non_members: dict[MemberId, tuple[int, int]] = {}
         # For each uncommitted proposal: the index of its last entry, and its size in bytes.
         self._uncommitted: deque[tuple[int, int]] = deque()
         self._uncommitted_bytes = 0
-        # True if the commit index has moved and a follower's client is waiting for that, so the
-        # follower should be told at once. ``ReplicationPolicy.due_appends`` clears it. Any thread
-        # may read it.
+        # True if a new commit index must be sent without delay, because a client of some follower
+        # is waiting for the committed entry. ``ReplicationPolicy.due_appends`` resets the flag. Any
+        # thread may read it.
         self.has_awaited_commit = False
         self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
         # The servers to try next, in order, if the transfer to ``transferee`` fails.
@@ -287,8 +290,8 @@ class Leadership:
         # A witness that leads keeps asking other voters to take over. This is the earliest tick at
         # which it may send the next TimeoutNow.
         self._next_successor_ticks = 0
-        # Two samples of the commit index, taken an election timeout apart. The first one is
-        # therefore between one and two election timeouts old.
+        # The commit index is sampled once per election timeout, and these are the last two samples,
+        # the older first. So the older one was taken between one and two election timeouts ago.
         self._earlier_commits = log.commit_index, log.commit_index
 
     # ---- Uncommitted entries ----
@@ -302,13 +305,14 @@ class Leadership:
     def record_committed(self, index: int) -> None:
         """Update the followers' progress just before the commit index moves to ``index``.
 
-        A follower that does not have that entry yet was not needed for the majority. It is marked
-        as a *spare*, which may be sent its entries with a delay. ``has_awaited_commit`` is set if a
-        follower's client waits for this commit.
+        Sets ``is_spare`` on followers that lack the entry. The majority did not need them, so their
+        next entries may be delayed and batched. Sets ``has_awaited_commit`` if any follower must be
+        told of this commit at once.
         """
-        # If the cluster has a witness (a voter that stores only the log), delay entries only for
-        # the witness. If a follower with the data lagged instead, the witness would have to win the
-        # election after a failure, and it can't serve clients.
+        # Entries for a spare are delayed and batched to save work, so a spare lags slightly. If
+        # there is a witness (a voter with a log but no data), only the witness may be a spare.
+        # Otherwise the witness could have the longest log after a failure and win the election,
+        # although it can't serve clients.
         witness_id = self.membership.witness_id
         for member_id, progress in self.progress.items():
             progress.is_spare = progress.match_index < index and witness_id in (None, member_id)
@@ -335,9 +339,10 @@ class Leadership:
                 self.has_awaited_commit = True
 
     def subscribe(self, subscription: CommitSubscription) -> None:
-        """Send the subscribing follower each new commit index at once, for SUBSCRIPTION_TICKS.
+        """Stop delaying commit notifications to the follower that sent ``subscription``.
 
-        With ``is_for_all``, do so for all followers.
+        This lasts for SUBSCRIPTION_TICKS. If ``subscription.is_for_all`` is set, it applies to all
+        followers.
         """
         for member_id, progress in self.progress.items():
             if subscription.is_for_all or member_id == subscription.sender:
@@ -361,8 +366,8 @@ class Leadership:
         for member_id in self.progress:
             if membership.get(member_id) is None and member_id not in self._non_members:
                 self._extend_non_member_deadline(member_id)
-        # Reads may be waiting for a heartbeat round that a removed voter never answered. With the
-        # new voters that round may count as confirmed, so that the next one can begin.
+        # Reads wait until a majority has answered a heartbeat. Removing a silent voter may have
+        # just completed such a majority. If so, start the heartbeat for the next waiting reads.
         self._start_read_round()
 
     def _add_follower(self, member_id: MemberId) -> None:
@@ -386,18 +391,18 @@ class Leadership:
         self._non_members[member_id] = (until_ticks, self.progress[member_id].match_index)
 
     def expire_non_members(self, membership_index: int) -> None:
-        """Stop sending the log to servers that are not members, once their time is up.
+        """Stop replicating to non-members whose grace period has ended.
 
-        They get the log so that they learn of the latest membership, whose entry is at
-        ``membership_index``.
+        A removed server is sent the log for a while, so that it learns of its removal.
+        ``membership_index`` is the index of the latest membership entry.
         """
         for member_id, (until_ticks, match_before) in list(self._non_members.items()):
             progress = self.progress[member_id]
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
                 continue
             if match_before < progress.match_index < membership_index:
-                # The server still lacks the latest membership but is making progress, so give it
-                # more time.
+                # The server has not received the latest membership entry yet, but it is catching
+                # up. Keep replicating to it for another period.
                 self._extend_non_member_deadline(member_id)
             else:
                 del self._non_members[member_id], self.progress[member_id]
@@ -441,7 +446,10 @@ class Leadership:
             progress.due_round = self.round
 
     def tick(self) -> None:
-        """Advance by one tick: end expired transfers and subscriptions, and start heartbeats."""
+        """Advance by one tick, and send a heartbeat if one is due.
+
+        Also times out a leadership transfer, and any follower's ``CommitSubscription``.
+        """
         self.now_ticks += 1
         if not self.now_ticks % self.config.election_ticks_min:
             self._earlier_commits = self._earlier_commits[1], self.log.commit_index
@@ -449,9 +457,9 @@ class Leadership:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
         for progress in self.progress.values():
             if progress.subscribed_until_ticks == self.now_ticks:
-                # The follower's subscription to commits has expired. Its clients may still be
-                # waiting for entries that are already in the log, so keep reporting the commits of
-                # those without delay.
+                # The follower's request to be told of all commits without delay has expired. Its
+                # clients may still be waiting for entries that are already in the log, so keep the
+                # fast notifications up to the last of those.
                 progress.awaited_index = self.log.last_index
         confirmed_round = self.confirmed_round
         is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
@@ -460,8 +468,8 @@ class Leadership:
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif confirmed_round < self._round_at_tick:
-            # A heartbeat round for reads goes only to enough followers for a majority. They have
-            # not all answered within a tick, so send it to the other followers too.
+            # A heartbeat that confirms reads first goes only to as many followers as a majority
+            # needs. No majority has answered within a tick, so now send it to the rest too.
             self._include_all_in_round()
         self._round_at_tick = self.round
 
@@ -478,12 +486,10 @@ class Leadership:
         Return DiskReadNeeded or SnapshotDue if the driver has to act first, and None if there is
         nothing to send.
 
-        With ``send_commit``, a new commit index is sent even without entries. With ``is_late``,
-        entries are sent although earlier appends are unanswered.
-
-        ``is_delaying`` lets the follower do its work in larger batches. If the last commit did not
-        need this follower, it then gets no entries. Otherwise it gets the entries but not the new
-        commit index, so that it applies them later.
+        - ``send_commit``: send a new commit index even if there are no entries.
+        - ``is_late``: send entries although earlier appends are unanswered.
+        - ``is_delaying``: withhold the new commit index, so that the follower later applies a
+          larger batch. If the last commit did not need this follower, withhold the entries too.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -528,9 +534,9 @@ class Leadership:
     def _append(
         self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...], commit_index: int
     ) -> AppendEntries:
-        # Attach the number of the newest heartbeat round if this follower is due to get it. Also
-        # attach it to any append with entries, because the follower answers that anyway, and its
-        # answer then helps to confirm the round.
+        # Reads wait until a majority has echoed the latest heartbeat number (``round``). Include
+        # the number if a heartbeat is due for this follower. Also include it whenever entries are
+        # sent, because the follower has to reply to those anyway.
         is_due = progress.sent_round < (self.round if entries else progress.due_round)
         heartbeat = self.round if is_due else 0
         progress.sent_round = max(progress.sent_round, heartbeat)
@@ -573,8 +579,8 @@ class Leadership:
     def _on_entries_compacted(self, progress: Progress) -> None:
         """Handle a follower whose next entry is no longer in the log."""
         if self._is_witness:
-            # A witness has no snapshot to send. It keeps probing, because the follower may still
-            # install a snapshot that the previous leader sent.
+            # This leader is a witness, which has no state and so no snapshot to send. Keep probing
+            # the follower, which may yet install a snapshot from the previous leader.
             progress.probe_from(self.log.first_index)
             progress.probe_sent = progress.is_stranded = True
         else:
@@ -675,7 +681,7 @@ class Leadership:
 
     @property
     def confirmed_round(self) -> int:
-        """The newest round that a majority has answered."""
+        """The number of the newest heartbeat that a majority of the voters has answered."""
         return self._majority([each.acked_round for each in self._voters], self.round)
 
     def _majority(self, reached: list[int], own: int) -> int:
@@ -698,8 +704,8 @@ class Leadership:
     def failures_tolerated(self) -> int:
         """How many more voters may fail while a majority can still commit.
 
-        Only voters that can acknowledge entries now are counted. A witness alone is never a
-        majority, so the remaining voters always include an up-to-date one with the data.
+        Only voters that can acknowledge entries now are counted. The witness counts like any other
+        voter, although it has no data: every majority also includes a voter that does.
         """
         serving = filter(self._can_acknowledge, self.active_members)
         return max(0, sum(map(self.membership.is_voter, serving)) - self.membership.quorum)
@@ -712,15 +718,14 @@ class Leadership:
         return self.is_keeping_up(member_id) and not (progress.has_lost_entries or is_full)
 
     def is_keeping_up(self, member_id: MemberId) -> bool:
-        """Whether this follower has all that was committed one to two election timeouts ago.
+        """Whether this follower's log is no more than one or two election timeouts behind.
 
         A follower that needs a snapshot is not keeping up.
         """
         progress = self.progress[member_id]
         receives_entries = progress.state is not ProgressState.SNAPSHOT
-        # The state is not enough to tell whether the follower needs a snapshot, because it is PROBE
-        # between two attempts to send one. So also check that the follower has all compacted
-        # entries.
+        # Between two attempts to send a snapshot, ``progress.state`` is PROBE and not SNAPSHOT. To
+        # catch that case, also require that the follower has every entry that we have compacted.
         needed_index = max(self._earlier_commits[0], self.log.first_index - 1)
         return receives_entries and progress.match_index >= needed_index
 
@@ -731,7 +736,7 @@ class Leadership:
         return [each for each in self.active_members if each != self._member_id and each in voters]
 
     def has_up_to_date_full_voter(self, changed: Membership) -> bool:
-        """Whether the membership ``changed`` has a voter with the state and all committed entries.
+        """Whether ``changed``, a proposed membership, has a voter with all committed entries.
 
         A witness does not count, because it drops old entries and keeps no state.
         """
@@ -741,12 +746,13 @@ class Leadership:
         )
 
     def pick_witness_successor(self, voters: Sequence[MemberId]) -> MemberId | None:
-        """Return the voter that should take over now from this leader, a witness, or None.
+        """On a witness that leads: return the voter to transfer the leadership to now, or None.
 
-        A witness has no data to serve, so it hands over as soon as a voter has its whole log. It
-        does not wait for that log to commit, because the commit may need a voter that is waiting
-        for a snapshot, which a witness can't send. Repeated calls return the suitable voters in
-        turn, since one of them may refuse to campaign.
+        A witness has no data to serve, so it hands over as soon as a voter has its whole log.
+        Waiting for that log to commit could deadlock: the majority may need a voter that needs a
+        snapshot, and a witness can't send snapshots.
+
+        Repeated calls return the suitable voters in turn, since one of them may refuse to campaign.
         """
         last_index, progress = self.log.last_index, self.progress
         able = [each for each in voters if progress[each].match_index == last_index]
@@ -758,7 +764,10 @@ class Leadership:
         return chosen
 
     def effective_disk_space(self, own: DiskSpace) -> DiskSpace:
-        """The disk space available to writes: the worse of the leader's and the majority's."""
+        """Return the worse of two disk space levels: the leader's (``own``) and a majority's.
+
+        A write needs space on the leader, and on a majority of the voters.
+        """
         return max(own, self._majority_disk_space(own))
 
     def _majority_disk_space(self, own: DiskSpace) -> DiskSpace:
@@ -772,8 +781,9 @@ class Leadership:
     def voters_with_disk_space(self, own: DiskSpace) -> list[MemberId]:
         """Return the voters that have more free disk space than this leader, the most space first.
 
-        ``own`` is this leader's disk space. The list is empty if no majority of the voters has more
-        space, because another leader could then not accept more writes either.
+        These are the candidates for a leadership transfer. ``own`` is this leader's disk space.
+        Writes need space on a majority, so a transfer helps only if a majority has more space than
+        this leader. Otherwise the list is empty.
         """
         if not self.term or own is DiskSpace.PLENTY or self._majority_disk_space(own) >= own:
             return []

@@ -44,8 +44,9 @@ def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
     """
     if progress.match_index < progress.catch_up_index or not progress.match_index:
         return False
-    # The round must have begun within an election timeout, and the learner must have answered
-    # within that time too. Promoting a dead server would make a majority harder to reach.
+    # The learner has caught up if it reached its target index within an election timeout. It must
+    # also have answered within that time, because promoting a dead server would make a majority
+    # harder to reach.
     oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
     if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
         return True
@@ -55,7 +56,7 @@ def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
 
 
 def _reason_to_drop(leadership: Leadership, member: Member, progress: Progress) -> str:
-    """Why this learner should be dropped; "" if it still has time."""
+    """Return why this learner should be removed from the cluster, or "" if it may keep trying."""
     now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
         # Most often the learner's address was mistyped. An unreachable learner does no harm, but

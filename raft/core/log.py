@@ -1,10 +1,8 @@
 """The in-memory Raft log: a cache of the newest entries, and the terms of all.
 
-    first_index ..... commit_index ..... stable_index ..... last_index
-                      committed: never    on this server's    appended,
-                      replaced            disk                and on its way there
-
-(The commit index may also be ahead of the stable one: a majority of the other servers is enough.)
+The log runs from ``first_index`` to ``last_index``. Entries up to ``commit_index`` are committed,
+and entries up to ``stable_index`` are on this server's disk. Either of those two may be the higher
+one, because a majority of the other servers can commit an entry without this server.
 
 Rule 1: ``append`` only adds after the last entry. Only ``truncate_from`` removes entries, and never
 a committed one.
@@ -27,9 +25,9 @@ from collections.abc import Sequence
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
 from raft.core.limits import WINDOW_BYTES_MAX
 
-# Entries that are not applied yet may stay in memory up to this many times the cache's normal size.
-# By default that equals the limit on uncommitted entries, so more accumulate only if applying is
-# very slow or has halted. They are then evicted too, and read from disk when needed.
+# Unapplied entries may stay in memory until they take this many times the entry cache's normal
+# size. Beyond that they are evicted, and read from disk when needed. By default this equals the
+# limit on uncommitted entries, so it is reached only if applying is very slow or has halted.
 UNAPPLIED_FACTOR = 8
 
 
@@ -235,7 +233,7 @@ class RaftLog:
 
     @property
     def is_applying_behind(self) -> bool:
-        """Whether committed entries wait to be applied while the entry cache is over its limit."""
+        """Whether the entry cache is over its limit, and has committed but unapplied entries."""
         is_over = self._window_bytes > self._window_bytes_max
         return is_over and self._applied_index < self.commit_index
 

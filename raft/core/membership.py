@@ -87,10 +87,10 @@ class Membership:
         return next((m for m in self.members if m.member_id == member_id), None)
 
     def added_or_moved(self, former: Membership) -> list[Member]:
-        """Return the members that ``former`` lacks, or lists at another peer address.
+        """Return the members that are new since ``former``, or have a new peer address.
 
-        The caller updates its links only to these members. It may have discovered a peer at an
-        address that no membership lists, and an unrelated change must not overwrite that address.
+        The caller reconnects only to these members. For the others, it may have discovered a newer
+        address than the one in the membership, and must not overwrite that.
         """
         known = {(m.member_id, m.host, m.peer_port) for m in former.members}
         return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]
@@ -171,7 +171,8 @@ class Snapshot(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index, which no one needs here
     term: int  # the term of the entry at ``index``
     membership: Membership
-    membership_index: int  # the index of the membership's entry; at most ``index``
+    # The log index of the entry that set ``membership``. It is never above ``index``.
+    membership_index: int
 
 
 _NO_MEMBERSHIP = (0, Membership())  # the (index, membership) before the first membership entry
@@ -188,7 +189,8 @@ class MembershipLog:
         self._member_id = member_id  # this server's id
         self._changes = sorted(dict(changes).items())
         # The index of a committed membership entry that lists this server, or None if none is
-        # known. It tells a server that was removed from one that is yet to be added.
+        # known. If this server is not a member now, an index means "was removed" and None means
+        # "not added yet".
         self.admitted_index: int | None = None
 
     @property
@@ -246,8 +248,8 @@ class MembershipLog:
     def restore(self, snapshot: Snapshot, commit_index: int) -> None:
         """Replace the memberships up to ``snapshot.index`` with the snapshot's membership.
 
-        ``commit_index`` is how far the old log was committed. It is used to remember whether this
-        server has ever been a member, before the old memberships are forgotten.
+        Before the old memberships are dropped, note whether a committed one listed this server.
+        ``commit_index`` is the commit index from before the snapshot.
         """
         self._record_own_join_index(commit_index)
         later = [change for change in self._changes if change[0] > snapshot.index]

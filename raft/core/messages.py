@@ -54,15 +54,18 @@ class PeerVersion(NamedTuple):
 # Version 0.1.0 is the only release that does not announce its version. So a peer that announces
 # none is assumed to run it.
 FIRST_VERSION: Final = PeerVersion(1, "0.1.0", 1)
-DEFAULT_VERSION: Final = PeerVersion(1, VERSION)  # for applications whose commands never changed
+# The version that a node announces if the application declares none of its own.
+DEFAULT_VERSION: Final = PeerVersion(1, VERSION)
 
 
 class AppendEntries(NamedTuple):
     """Leader to follower: the entries after ``prev_index``. Without entries it is a heartbeat.
 
-    The leader numbers its rounds of heartbeats, and the reply repeats ``round``. So the leader
-    knows which heartbeat a majority has answered, which reads rely on. An append with round 0 and
-    no entries only carries the commit index, and is answered only if it is rejected.
+    ``round`` is the heartbeat's sequence number, which the reply echoes. For reads, the leader
+    waits until a majority has echoed a number.
+
+    A message with no entries and ``round`` 0 only updates the commit index. The follower does not
+    reply to it, except to reject it.
     """
 
     sender: MemberId
@@ -79,7 +82,7 @@ class DiskSpace(IntEnum):
     """How much free disk space a server has. The number is the byte on the wire."""
 
     PLENTY = 0
-    # Almost full. There is room only for writes that free space, and for those already accepted.
+    # Almost full. New writes are refused unless they free space. Writes in progress still fit.
     LOW = 1
     NONE = 2
 
@@ -201,9 +204,9 @@ class ReadIndexRequest(NamedTuple):
     to: MemberId
     term: int
     number: int  # identifies the request; the reply repeats it
-    # If True, the leader first appends an entry with the current time. A follower asks for that
-    # before it reports data as expired, so that no later leader with a slower clock can revive the
-    # data.
+    # If True, the leader appends an entry with the current time before it picks the read index. A
+    # follower asks for this before it tells a client that data has expired. With the time in the
+    # log, a later leader with a slower clock can't revive the data.
     needs_timestamp: bool
 
 
@@ -221,9 +224,11 @@ class ReadIndexReply(NamedTuple):
 class Proposal(NamedTuple):
     """Follower to leader: forwarded commands to append to the log.
 
-    The follower numbers its proposals, and the leader accepts each ``number`` once, in order. If
-    one may have been lost, the follower raises ``stream`` and sends number 0, without commands. The
-    leader then ignores older streams, and replies with the last number that it accepted. See
+    The follower numbers its proposals, and the leader accepts each ``number`` once, in order.
+
+    ``stream`` works like an epoch. If a proposal may have been lost, the follower increments
+    ``stream`` and sends an empty proposal with number 0. The leader replies with the last number
+    that it accepted, and ignores proposals of older streams from then on. See
     ``raft/requests/forwarding.py``.
     """
 
@@ -233,7 +238,7 @@ class Proposal(NamedTuple):
     boot: int  # a random number that identifies the sender's process
     stream: int
     number: int
-    # each becomes one entry; pieces of long commands are ``EntryChunk``
+    # The data of the log entries to append. An ``EntryChunk`` is one piece of a split command.
     commands: tuple[bytes, ...]
     # The caller may have checked each command against the state, for example for permissions. This
     # is the lowest applied index at which such a check was made. The leader rejects the proposal if
@@ -242,12 +247,12 @@ class Proposal(NamedTuple):
 
 
 class RejectReason(IntEnum):
-    """Why the leader rejected the proposal after ``ProposalReply.last_accepted``.
+    """Why the leader rejected a follower's forwarded ``Proposal``.
 
     The number is the byte on the wire.
     """
 
-    NONE = 0  # nothing was rejected: the leader has not received a further proposal
+    NONE = 0  # no rejection: the reply only reports ``last_accepted``
     NOT_NOW = 1
     NO_SPACE = 2
 
@@ -274,8 +279,8 @@ class CommitSubscription(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    # If True, the leader sends without delay to all followers, not only to the sender. That is for
-    # a client that waits until more than a majority has its write.
+    # If True, all followers get entries and commits without delay, not only the one that sent this
+    # message. That is for a client that waits until more than a majority has its write.
     is_for_all: bool = False
 
 
@@ -304,13 +309,13 @@ class Ping(NamedTuple):
     sent_ms: int  # when the ping was sent, by its sender's clock; the answer repeats it
     commit_index: int = 0
     unreachable_bits: int = 0  # bit n: the sender can't reach voter n of its membership
-    # Nonzero while the sender, a leader, hands over the leadership on its own initiative, for
-    # example because it is slow. No server may start another transfer of that kind for this many
-    # seconds.
+    # Nonzero while the sending leader is transferring the leadership automatically, for example
+    # because it is slow. No server may start another automatic transfer for this many seconds.
     transfer_pause_s: int = 0
     is_answer: bool = False
     is_leader: bool = False
-    # The sender has had client requests lately, so the receiver should send pings too.
+    # The sender has had client requests lately. Idle servers don't ping, so this tells the receiver
+    # to start: failures must be detected fast while the cluster is in use.
     has_requests: bool = False
     # The sender is doing work that may hold the GIL, so it may not answer for seconds.
     is_in_long_work: bool = False
@@ -320,8 +325,8 @@ class Ping(NamedTuple):
     finds_leader_slow: bool = False
     reaches_all: bool = False  # all other voters have answered the sender promptly for some seconds
     padding: bytes = b""  # zeros
-    # True if the leader has just answered the sender's ping and is itself in contact with a
-    # majority (see ``Contact``). Versions before 0.10.0 never set this.
+    # The sender's ``Contact.hears_leader``: it is in touch with a leader that reaches a majority.
+    # Versions before 0.10.0 never set this.
     hears_leader: bool = False
 
 
@@ -347,7 +352,7 @@ class LegacyChunk(NamedTuple):
     to: MemberId
     term: int
     digest: bytes  # the hash of the entry's whole data, which identifies it
-    size_bytes: int  # the size of the entry's whole data
+    size_bytes: int  # the size of the complete entry, of which ``data`` is one piece
     offset: int
     data: bytes
 
@@ -357,8 +362,8 @@ class LegacyChunkReply(NamedTuple):
 
     It answers a ``LegacyChunk`` from an older leader. A count of 0 asks that leader to start over.
 
-    With NO_PAYLOAD as the digest, the message is only a keepalive. A follower sends that to its
-    leader while any long message is still arriving, because it can't reply to that message yet.
+    The message doubles as a keepalive, if ``digest`` is NO_PAYLOAD. While a long message from the
+    leader is still arriving, a follower has nothing to reply to, so it sends keepalives.
     """
 
     sender: MemberId
@@ -366,8 +371,8 @@ class LegacyChunkReply(NamedTuple):
     term: int
     digest: bytes
     received_bytes: int
-    # How many of the received bytes the leader may count as stored. This version sends
-    # received_bytes.
+    # How many of the received bytes the leader may count as stored. In this version it always
+    # equals ``received_bytes``.
     kept_bytes: int
 
 
@@ -389,12 +394,12 @@ class AppendReference(NamedTuple):
     round: int
 
     def to_append(self, data: bytes) -> AppendEntries:
-        """The AppendEntries that this refers to, given its data."""
+        """Build the full AppendEntries, by adding the entry's ``data`` that was sent separately."""
         entry = Entry(self.prev_index + 1, self.entry_term, EntryKind.COMMAND, data)
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
 
     def without_entry(self) -> AppendEntries:
-        """Return a heartbeat to process instead of this message, if the entry's data is gone."""
+        """Reduce this message to a heartbeat, for when the separately sent entry data was lost."""
         return AppendEntries(self.sender, self.to, self.term, 0, 0, (), 0, self.round)
 
 

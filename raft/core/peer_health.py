@@ -1,14 +1,15 @@
-"""What one server has measured of one peer by pings: round trips, silence, and the peer's own report.
+"""One server's ping measurements of one peer: round trips, silence, and the peer's own report.
 
 Silence is counted in ticks, so that time in which this server did not run is not blamed on the
 peer. Round trips need a finer clock, whose milliseconds the caller passes in. Used by
 ``raft/core/failure_detector.py``.
 
-A round trip that spans a stall of either server (SIGSTOP, a paused VM) says nothing about the link.
-It counts as late and towards the longest round trip, but not towards the median or the shortest.
+A *stall* is a pause of either server (SIGSTOP, a paused VM). A round trip that spans a stall says
+nothing about the network, so it is left out of the median and the minimum. It is still included in
+the maximum, and in the count of late answers.
 
-A peer's *noise* is its longest recent delay, which fades over time. A short stall of the peer
-counts as noise. A *hang*, which is a stall so long that it is a failure, does not.
+``noise_ms`` is a slowly decaying maximum of the round trips, from which ping timeouts are derived.
+It includes short stalls of the peer. It excludes *hangs*: stalls so long that they are failures.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ LATE_FACTOR: Final = 3
 # that lasts longer becomes the new normal.
 BASELINE_SAMPLES: Final = 6000
 PROMPT_MS: Final = 500  # a peer counts as well connected only while it answers within this time
-# A server counts as having stalled (paused, as by SIGSTOP) if this much time passes between two of
-# its ticks, or while we wait for its next answer.
+# A gap this long counts as a stall (a paused process, as by SIGSTOP). For this server, that is the
+# gap between two ticks. For a peer, it is our wait for its next answer.
 STALL_MS: Final = 500
 STALL_TICKS: Final = 50  # STALL_MS in ticks, for comparing with a peer's silence
 # After a stall, a server needs this long to read the messages that have piled up. Round trips in
@@ -37,15 +38,15 @@ RECOVERY_MS: Final = 500
 HANG_MS: Final = 1000  # a longer stall counts as a hang: a failure, and not an ordinary delay
 HANG_TICKS: Final = 100  # the same limit as HANG_MS, in ticks
 SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
-# ``noise_ms``, the longest recent round trip, counts as unknown until this many have been measured.
+# A peer's longest recent round trip (``noise_ms``) is unknown until this many pings were answered.
 NOISE_SAMPLES_MIN: Final = 10
-# The remembered longest round trip (``noise_ms``) is multiplied by this with each answer, so it
-# halves in two minutes of pings.
+# The decay of a peer's longest recent round trip (``noise_ms``). The factor is applied at each
+# answered ping, so an old peak halves in two minutes of pinging.
 NOISE_DECAY: Final = 0.5 ** (1 / 1200)
 # Once a peer's answers have all been quick for this long, its earlier slow answers no longer raise
 # ``distance_ms``.
 HEALED_MS: Final = 1000
-REPORT_MS_MAX: Final = 1000  # what a peer's ping says about it is trusted for this long
+REPORT_MS_MAX: Final = 1000  # how long the status reported in a peer's ping stays valid
 
 
 class PeerHealth:
@@ -55,9 +56,9 @@ class PeerHealth:
         # For how long our ping to the peer has been unanswered. Receiving part of a long message
         # from the peer resets this too.
         self.silent_ticks = 0
-        # For how long our ping has been unanswered, as counted for deciding whether this server is
-        # cut off (``raft/core/contact.py``). Unlike silent_ticks, it is also reset by the peer's
-        # replies to appends, and it stands still while our own event loop is behind.
+        # Like ``silent_ticks``, but used to decide whether this server is cut off
+        # (``raft/core/contact.py``). There are two differences. The peer's replies to appends reset
+        # it too, and it does not advance while our own event loop is running late.
         self.unheard_ticks = 0
         self.is_awaited = False  # a ping was sent after the last answer
         self.report: Ping | None = None  # the peer's last ping or answer
@@ -66,16 +67,17 @@ class PeerHealth:
         self._round_trips: deque[tuple[int, int]] = deque()
         # The round trips during which neither server stalled. Only these show the link's speed.
         self._link_trips: deque[tuple[int, int]] = deque()
-        # When the peer will have worked off the messages that piled up during its last stall.
+        # The time by which the peer should have processed the messages that piled up during its
+        # last pause.
         self._recovered_ms = -math.inf
-        # Pings sent before this time were delayed by a stall of the peer, so they are left out of
-        # _link_trips.
+        # Pings sent before this time were delayed by a pause of the peer's process. Their round
+        # trips are not used to estimate the network's latency.
         self._excused_until_ms = -math.inf
         self._answered_ms = -math.inf
         # Since this time, every answer of the peer has come within PROMPT_MS.
         self._prompt_since_ms = math.inf
-        # Round trips are counted in periods of BASELINE_SAMPLES. These are the shortest round trip
-        # of the previous period and of the current one.
+        # The shortest round trip in the previous window and in the current one. A window is
+        # BASELINE_SAMPLES round trips long.
         self._shortest_ms = [math.inf, math.inf]
         self._samples_count = 0
         # The longest recent round trip. It shrinks a little with each answer, so an old peak fades.
@@ -106,9 +108,9 @@ class PeerHealth:
         if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
             self._prompt_since_ms = now_ms
         if ends_stall:
-            # After a single stall, leave the round trips out of the link's statistics until the
-            # peer has recovered. But if this ping was sent before the peer had recovered from the
-            # previous stall, count them, because stalls in a row are typical of a congested link.
+            # The peer has just resumed after a stall. Normally, exclude the next RECOVERY_MS of
+            # round trips from the network statistics. But don't if this stall directly followed
+            # another, because back-to-back stalls point to a congested link.
             if ping.sent_ms >= self._recovered_ms:
                 self._excused_until_ms = now_ms + RECOVERY_MS
             self._recovered_ms = now_ms + RECOVERY_MS
@@ -123,9 +125,10 @@ class PeerHealth:
         self._shortest_ms[1] = min(self._shortest_ms[1], took_ms)
 
     def _record_noise(self, sent_ms: int, now_ms: int, awake_since_ms: float) -> None:
-        """Update the longest recent round trip (``noise_ms``) with an answer that has just arrived.
+        """Add the round trip of a just-answered ping to ``noise_ms``, the decaying maximum.
 
-        The answer is left out if it was delayed by a hang of the peer or by a pause of this server.
+        The round trip is left out if it was caused by a hang of the peer or by a pause of this
+        server.
         """
         if now_ms - sent_ms > HANG_MS or self.silent_ticks > HANG_TICKS:
             self._hang_ended_ms = now_ms
@@ -147,7 +150,7 @@ class PeerHealth:
         return now_ms - self._answered_ms <= within_ms
 
     def is_prompt_for(self, duration_ms: int, now_ms: int) -> bool:
-        """Whether it has answered every ping promptly for this long."""
+        """Whether the peer answered every ping within PROMPT_MS for the last ``duration_ms``."""
         is_answering = self.has_answered(PROMPT_MS, now_ms)
         return is_answering and self._prompt_since_ms <= now_ms - duration_ms
 
@@ -196,19 +199,19 @@ class PeerHealth:
         return max((took_ms for _, took_ms in self._round_trips), default=0)
 
     def longest_since_ms(self, since_ms: float) -> float:
-        """Return the longest round trip of the last ten seconds, leaving out old hangs.
+        """Return the longest round trip of the last ten seconds, in milliseconds.
 
-        A round trip that began before ``since_ms`` counts only up to the peer's longest ordinary
-        delay, because it may have been a hang.
+        A round trip that began before ``since_ms`` may have been a hang of the peer. So it is
+        capped at ``noise_ms``, the longest round trip without hangs.
         """
         later = (took_ms for at, took_ms in self._round_trips if at - took_ms >= since_ms)
         return max(min(self.longest_ms, self._noise_ms), *later, 0)
 
     def late_seconds(self, usual_ms: int, now_ms: int) -> set[int]:
-        """Return how many seconds ago each late answer arrived, as a set of whole seconds.
+        """Return the seconds in which late ping answers arrived: 0 is the last second, and so on.
 
-        An answer is late if it took much longer than ``usual_ms``. Answers are grouped by when they
-        arrived, so one stall counts as one late second, however many pings it has held up.
+        An answer is late if it took much longer than ``usual_ms``. After a single stall, all
+        delayed answers arrive together, so they add only one element to the set.
         """
         limit_ms = LATE_MS + LATE_FACTOR * max(usual_ms, self.baseline_ms)
         return {(now_ms - at) // 1000 for at, took_ms in self._round_trips if took_ms > limit_ms}

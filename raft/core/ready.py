@@ -23,17 +23,17 @@ class RaftConfig:
     # If the leader's process is known to be dead, the other servers campaign one after another,
     # this many ticks apart. raft/core/election_timer.py explains this field and the next two.
     dead_leader_ticks: int = 10
-    # A server that has just started repeats a pre-vote to find out whether anybody leads. Each
-    # pause between two of them is random, from this many ticks to twice as many.
+    # A server that has just started repeats a pre-vote to find out whether anybody leads. The
+    # interval between those pre-votes is random, from this many ticks to twice as many.
     startup_prevote_ticks: int = 10
-    # How long an election is given to finish before a server campaigns again. This applies at
-    # startup and after a leader's death, when servers do not wait for the election timeout.
+    # At startup and after a leader's death, servers campaign without waiting for the election
+    # timeout. A server then waits only this long for one election to finish before it tries again.
     vote_ticks: int = 50
     # If True, servers use pings to replace a silent or slow leader before the election timeout. See
     # raft/core/failure_detector.py and raft/core/transfer_policy.py.
     early_failover: bool = True
-    # A follower suspects a nearby leader that has not answered a ping for this long, or sooner if
-    # the leader usually answers promptly.
+    # A follower suspects the leader if a ping stays unanswered for this long. The timeout is
+    # shorter if the leader usually answers promptly, and longer if the network latency is high.
     suspicion_ticks: int = 100
     preferred_leader: str = ""  # a node id
     tick_ms: int = 10
@@ -55,7 +55,7 @@ class RaftConfig:
     # up within catch_up_ticks_max. That does not apply to a member that is meant to stay a learner.
     learner_ticks_max: int = 6000
     catch_up_ticks_max: int = 60_000
-    # The shortest silence after which a leader is suspected. It overrides ``suspicion_ticks``.
+    # The lower bound of the leader's ping timeout. It holds even if ``suspicion_ticks`` is smaller.
     suspicion_ticks_min: int = 30
 
     def __post_init__(self) -> None:

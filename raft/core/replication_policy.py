@@ -4,16 +4,23 @@
 them. A delay lets entries accumulate, so that the follower wakes up, syncs and applies only once
 for all of them.
 
-Rule 1: nothing is held back from a follower on which a request waits for a commit
-(``Progress.awaited_index``), nor during a leadership transfer. So no client waits for a timer.
+Rule 1: nothing is delayed for a follower while one of its clients waits for a commit
+(``Progress.awaited_index``). Nothing is delayed during a leadership transfer either. So no client
+waits for a timer.
+
 Rule 2: otherwise, a follower that the last commit did not need is a *spare*. It gets its entries
-once per DELAY_S. If it then answers before another follower, that follower becomes the spare.
-Rule 3: a commit index that nobody waits for is sent along with entries, once per DELAY_S. It gets
-a message of its own if no further commit has followed for that long.
+once per DELAY_S. The role can move: if the spare acknowledges an entry before follower B does, B
+becomes the spare instead.
+
+Rule 3: a commit index that nobody waits for is sent along with entries, once per DELAY_S. It gets a
+message of its own if no further commit has followed for that long.
+
 Rule 4: if a commit is late, or the previous one was, every follower gets the entries and the commit
 index at once. If a follower's answer is late, its entries are pipelined.
-Rule 5: a commit counts as late if it waits for disks or the network. A leader that is short of CPU
-time allows commits to take longer, because that is when delaying the spares saves the most.
+
+Rule 5: a commit is *late* after LATE_S, which suggests a slow disk or network. On a leader that is
+short of CPU time, commits are slow for another reason, and batching is what helps most. So that
+leader uses a higher threshold.
 
 No I/O and no clock. These times are shorter than a tick, so the caller passes the time in.
 ``raft/driver/replicator.py`` carries the decisions out.
@@ -33,14 +40,14 @@ from raft.core.ready import DiskReadNeeded, SnapshotDue
 
 # A follower's answer or a commit counts as late after this long. If an answer is late, the leader
 # sends that follower more entries without waiting for it. If a commit is late, the leader stops
-# holding entries back from any follower.
+# delaying entries for batching, and sends them to all followers at once.
 LATE_S: Final = 0.003
 # How long entries or a commit index may be held back from a follower. The follower then applies an
 # entry at most 2 * DELAY_S after its commit.
 DELAY_S: Final = 0.01
-# A leader that is short of CPU time allows commits to take longer before they count as late. The
-# limit is this many times the time that it spent working between the last two commits, but at least
-# LATE_S and at most DELAY_S.
+# A commit that takes too long makes the leader stop batching entries. A CPU-bound leader needs the
+# batching, so it tolerates slower commits. The tolerance is WORK_FACTOR times its busy time between
+# the last two commits, clamped between LATE_S and DELAY_S.
 WORK_FACTOR: Final = 4
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
@@ -62,12 +69,12 @@ class ReplicationPolicy:
         self._log = log
         # The commit index, and when it was last seen to move.
         self._commit_index, self._committed_s = 0, 0.0
-        # The time from which the next commit counts as late if it has not happened. It is infinite
-        # while all entries are committed.
+        # The deadline for the next commit. Once it has passed, entries are sent to all followers
+        # without delay. It is infinite while all entries are committed.
         self._commit_late_s = math.inf
         self._was_commit_late = False
         self._busy_s = 0.0  # the leader's total time spent working, as of the last commit
-        self._commit_s_max = LATE_S  # a commit that takes longer is late
+        self._commit_s_max = LATE_S  # how long a commit may take before batching is suspended
 
     def due_appends(
         self,
@@ -93,9 +100,10 @@ class ReplicationPolicy:
             pipeline_due_s = progress.sent_s + LATE_S
             if progress.sent_commit < progress.awaited_index or leadership.transferee:
                 if progress.next_index <= log.commit_index:
-                    # A client of the follower is waiting, and entries that the follower lacks are
-                    # already committed. Send them even if earlier appends are unanswered, because
-                    # the follower can apply them before its disk has them.
+                    # A client of this follower is waiting, and the follower lacks committed
+                    # entries. Send them now, without waiting for replies to earlier appends. Those
+                    # replies wait for the follower's disk, but the follower can apply committed
+                    # entries straight from memory.
                     pipeline_due_s = now_s
             else:
                 commit_due_s = self._committed_s + DELAY_S
@@ -124,9 +132,10 @@ class ReplicationPolicy:
         return due_by_follower, next_s
 
     def _track_commit(self, now_s: float, busy_s: float) -> float:
-        """Note whether the commit index has moved, and return when the next commit will be late.
+        """Track the commit index, and return the deadline for the next commit.
 
-        If the previous commit was late, the next one counts as late from the start.
+        Past the deadline, entries are not delayed for batching. If the previous commit missed its
+        deadline, the result is minus infinity, so nothing is delayed.
         """
         log = self._log
         if log.commit_index != self._commit_index:
@@ -143,8 +152,8 @@ class ReplicationPolicy:
         if not (isinstance(due, AppendEntries) and due.entries):
             return
         progress.sent_s = now_s
-        # If the follower still lacks entries after this append, it is catching up. Then its next
-        # append must not be delayed.
+        # A follower that still lacks entries after this append is catching up, so do not delay its
+        # next append.
         if due.entries[-1].index < self._log.last_index:
             progress.delay_end_s = now_s
         elif not is_delaying:

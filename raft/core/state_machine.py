@@ -34,8 +34,10 @@ class StateMachine(Protocol):
         """Apply the next log entries in order, and return a result for each one's proposer.
 
         Entries whose kind is not COMMAND change nothing. After APPLY_S_MAX, return the results so
-        far, and Raft passes the remaining entries again. It is fine to stop in the middle of an
-        entry, because the next call is always an ``apply`` that starts with that entry.
+        far, and Raft passes the remaining entries again.
+
+        An entry may be left half applied, with no result returned for it. Raft then calls ``apply``
+        again with that entry first, before it does anything else with the state, such as a save.
 
         Raise NewerProgramNeededError if this version does not understand the first entry. The node
         then stops applying entries.
@@ -65,15 +67,17 @@ class StateMachine(Protocol):
         return False
 
     def throttle(self, entries: Sequence[Entry]) -> None:
-        """Wait briefly before ``entries`` are applied, if a running save has to catch up.
+        """Backpressure: sleep briefly before ``entries`` are applied, if saving has fallen behind.
 
         Only the thread ``raft-applier`` calls this method. To keep the event loop from applying
         entries in the meantime, return True from ``is_busy``.
 
-        Before each batch, that thread also reads ``wants_save`` and ``wants_save_retry``. If either
-        is true and the machine is busy, it first calls this method without entries, which gives the
-        save time to begin. Other threads may use the machine meanwhile, so this method and both
-        properties must be cheap and thread-safe.
+        A save can't begin while entries are being applied. So this method is also called with no
+        entries, between two batches, if ``is_busy`` is true and so is ``wants_save`` or
+        ``wants_save_retry``. Sleeping then lets the save begin.
+
+        Other threads may use the state machine during that call. So this method and the two
+        ``wants_`` properties must be cheap and thread-safe.
         """
         return
 
@@ -109,8 +113,10 @@ class StateMachine(Protocol):
     def stamp(self, now_ms: int) -> bytes | None:
         """Return a command that does nothing but put the time ``now_ms`` into the log.
 
-        Raft appends it before a follower reports data as expired. Return None if the state machine
-        does not use time. Called with the node's lock held.
+        Raft appends this command when a read on a follower finds expired data. With the time in the
+        log, a later leader with a slower clock can't revive the data.
+
+        Return None if the state machine does not use time. Called with the node's lock held.
         """
         return None
 
@@ -119,27 +125,28 @@ class StateMachine(Protocol):
         return command
 
     def may_refuse_others(self, command: bytes) -> bool:
-        """Whether applying ``command`` may make the state machine refuse later commands.
+        """Whether ``command`` may cause later commands to be refused, as a permission change can.
 
-        With asynchronous replication, a write may be acknowledged before it is applied
-        (``ack_before_apply`` in ``RaftNode.propose_later``). Raft stops doing that while such a
-        command waits to be applied, because the write might still be refused.
+        With asynchronous replication, Raft may acknowledge a write before applying it
+        (``ack_before_apply`` in ``RaftNode.propose_later``). That is safe only if the write can't
+        be refused. So after a command for which this returns True, such acknowledgements are
+        suspended until that command is applied.
         """
         return False
 
     @property
     def refuses(self) -> bool:
-        """Whether the present state makes ``apply`` refuse commands that it would normally execute.
+        """Whether ``apply`` is refusing ordinary commands now, for example during a write pause.
 
-        This is the default answer of ``may_refuse``.
+        By default, ``may_refuse`` returns this value for every command.
         """
         return False
 
     def may_refuse(self, command: bytes) -> bool:
-        """Whether ``apply`` might refuse ``command`` in the present state.
+        """Whether ``command`` might be refused instead of executed, if it were applied now.
 
-        If so, Raft does not acknowledge the command before it is applied, even with
-        ``ack_before_apply``. Called with the node's lock held.
+        With asynchronous replication, Raft may acknowledge a write before applying it. It does not
+        if this returns True. Called with the node's lock held.
         """
         return self.refuses
 
@@ -153,16 +160,16 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The lowest level that a version of the application must have to read the whole state.
+        """The format version of the current state. An older application can't read this state.
 
-        A level is a number that grows with each version that knows more commands: see
+        The application raises its level with each release that adds commands, and announces it in
         ``raft.core.messages.PeerVersion``.
         """
         return 1
 
     @property
     def protocol(self) -> int:
-        """The newest protocol of this library that all members support, by the applied log.
+        """The Raft library's protocol version that all members support, as recorded in the state.
 
         See ``raft/core/version.py``. From protocol 7 on, long commands are logged in chunks. The
         state machine must then save the buffered chunks (``parts``) with its state.
@@ -225,7 +232,10 @@ class SnapshotReader(Protocol):
 
 
 class SnapshotWriter(Protocol):
-    """An incoming snapshot: ``write`` all of it, ``finish``, ``install``, and always ``abort``."""
+    """Receives a snapshot. Call ``write`` for each piece, then ``finish``, then ``install``.
+
+    ``abort`` releases the resources. It must be called at the end, even after a successful install.
+    """
 
     @property
     def received_bytes(self) -> int:

@@ -25,14 +25,17 @@ from raft.core.messages import Ping
 
 PAUSE_S_MIN: Final = 60
 PAUSE_S_MAX: Final = 3600
-SICK_MS: Final = 600_000  # a voter is not chosen for this long after it was slow or had a bad disk
-# The pause between leadership transfers doubles each time. It returns to PAUSE_S_MIN if no transfer
-# was needed for this long after the last pause ended.
+# A voter that was slow or had a bad disk is not chosen as a transfer target for this long.
+SICK_MS: Final = 600_000
+# Automatic leadership transfers have a cooldown, which doubles with each transfer. The cooldown is
+# reset to PAUSE_S_MIN once it has been over for this long without another transfer.
 HELPED_MS: Final = 600_000
 # For this long after the leader was under high load, it ignores its followers' reports that it is
 # slow. Another leader would be just as slow under that load.
 BUSY_MS: Final = 5000
-PREFERRED_MS: Final = 60_000  # the preferred leader must have kept up for this long
+# The leadership moves to the preferred leader only after that node has kept up with the log for
+# this long.
+PREFERRED_MS: Final = 60_000
 
 
 class Transfer(NamedTuple):
@@ -61,12 +64,15 @@ class TransferPolicy:
         self._preferred_since: tuple[int, int] | None = None
 
     def on_ping(self, ping: Ping) -> None:
-        """If the ping announces a leadership transfer, start no other for the time it names."""
+        """If a peer's ping announces an automatic leadership transfer, adopt its cooldown."""
         if ping.transfer_pause_s:
             self._pause_for(min(ping.transfer_pause_s, PAUSE_S_MAX))
 
     def on_transfer(self) -> int:
-        """Record that a transfer starts now. Return for how many seconds no other may start."""
+        """Record the start of an automatic leadership transfer. Return the cooldown in seconds.
+
+        No other automatic transfer may start during the cooldown.
+        """
         has_helped = self._detector.now_ms >= self._paused_until_ms + HELPED_MS
         self._pause_for(PAUSE_S_MIN if has_helped else min(2 * self._pause_s, PAUSE_S_MAX))
         return self._pause_s
@@ -116,9 +122,9 @@ class TransferPolicy:
         return None
 
     def _misses_full_voter(self, leadership: Leadership) -> bool:
-        """Whether a voter has answered neither this leader's pings nor its appends for seconds.
+        """Whether this leader has lost contact with some voter other than the witness.
 
-        A witness does not count.
+        That means no answer to pings or appends for LINK_EVIDENCE_MS.
         """
         ticks_min = LINK_EVIDENCE_MS // leadership.config.tick_ms
         return any(
@@ -131,14 +137,16 @@ class TransferPolicy:
     def _due_preferred(self, leadership: Leadership, candidates: list[MemberId]) -> MemberId | None:
         """Return the configured preferred leader if the leadership should go to it now, else None.
 
-        It must have been among ``candidates``, and have kept up with the log, for PREFERRED_MS.
+        The preferred node must have been one of the ``candidates``, and have kept up with the log,
+        for the last PREFERRED_MS.
         """
         name, now_ms = leadership.config.preferred_leader, self._detector.now_ms
         members = leadership.membership.members
         preferred = next((each.member_id for each in members if each.node_id == name), None)
         report = self._detector.standing_report(preferred or "")
-        # Do not choose the preferred leader if it can't reach a voter that this server reaches. As
-        # leader, it would have to transfer the leadership away again for that reason.
+        # A leader that can't reach some voter hands the leadership to a better connected node. So
+        # don't transfer to the configured ``preferred_leader`` if it misses a voter that we reach:
+        # it would only transfer the leadership away again.
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )

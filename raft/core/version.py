@@ -25,11 +25,12 @@ VERSION: Final = "0.13.0"
 PROTOCOL: Final = 9
 
 FORWARDING_PROTOCOL: Final = 6
-# The protocol that introduced chunked commands. It is the newest one that added kinds of log
-# entries, so it is the newest on which the members have to agree before they use it.
+# The protocol version that introduced chunked commands. A version that adds kinds of log entries
+# may be used only once all members support it. Later versions add only messages, so they need no
+# such agreement.
 CHUNKS_PROTOCOL: Final = 7
 PINGS_PROTOCOL: Final = 8
 SUBSCRIPTIONS_PROTOCOL: Final = 9
-# A server of this protocol or an older one sends no protocol number in its handshake. Its protocol
-# is the same number as the application level that it does send.
+# Up to this protocol version, a server's handshake has no protocol field. For those servers, the
+# handshake's ``level`` field serves as the protocol version too.
 IMPLICIT_PROTOCOL_MAX: Final = 6

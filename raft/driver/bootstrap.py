@@ -94,10 +94,10 @@ def reconcile_log(disk: ReplicationLog, position: Snapshot) -> bool:
 
 def reset_log_after(disk: ReplicationLog, index: int, term: int) -> None:
     """Empty the log, and continue it after the saved state's last entry (``index``, ``term``)."""
-    # The log must not continue after an entry of a higher term than the saved term, so raise the
-    # saved term first. The state can be ahead because committed entries are applied from memory
-    # before this server has written them. Saving no vote is right, because a vote in that term
-    # would be on disk.
+    # The saved state can have a newer term than the hard state on disk, because a server may apply
+    # committed entries before it has written them. The log's term must never exceed the hard
+    # state's, so save the newer term first. Save it with no vote: any vote in that term would
+    # already be on disk.
     if term > disk.hard_state.term:
         disk.append(HardState(term, None), [])
     disk.reset(index, term)

@@ -1,7 +1,8 @@
 """Proposes periodic commands, such as expiry, and compares the nodes' state hashes.
 
-Both tasks run ten times a second on the thread ``raft-applier``. An idle node runs them less often:
-a follower mainly when the leader requests its hash, and a leader as its application allows.
+Both tasks run ten times a second on the thread ``raft-applier``. An idle node runs them less often.
+An idle follower runs them every IDLE_INTERVAL_S, and when the leader asks for its hash. An idle
+leader pauses only while the application says that it has nothing to propose.
 
 The leader proposes the state machine's own commands, such as expiring keys. There may be many, so
 they come in batches. The next batch is built once the previous one is applied: so batches stay
@@ -29,9 +30,9 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.1
 IDLE_INTERVAL_S: Final = 3.0  # the longest pause between runs on an idle node
 BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
-# A follower counts as lagging if it takes longer than this to answer the leader's request for its
-# state hash. The limit is well above INTERVAL_S, because a follower that must first apply more
-# entries answers only in a later periodic run.
+# A follower counts as lagging if it takes longer than this to send the state hash that the leader
+# has asked for. A healthy follower may be a few entries behind, and then answers at its next
+# periodic run. So the limit is several times the interval between those runs.
 PROMPT_REPLY_S: Final = 0.4
 
 
@@ -41,22 +42,26 @@ class Cron:
     def __init__(
         self, driver: Driver, due_commands: Callable[[], Iterable[Sequence[bytes]]]
     ) -> None:
-        """``due_commands`` is called on the leader, and returns the batches to propose now."""
+        """``due_commands`` returns the application's periodic commands, such as key expiries.
+
+        It is called only on the leader. Each item of its result is a list of commands to propose
+        together.
+        """
         self._driver = driver
         self._core = driver.core
         self._due_commands = due_commands
         self._next_hash_check_s = 0.0
-        # When to note which followers have answered the last request for their state hashes in
-        # time.
+        # The deadline for the followers' replies to the last state hash request. Followers that
+        # miss it count as lagging.
         self._replies_due_s = math.inf
         # The batches of periodic commands that are still to be proposed. If it is None, the next
         # run asks ``due_commands`` for new ones.
         self._batches: Iterator[Sequence[bytes]] | None = None
-        # The term and index of the last entry of the batch proposed last.
+        # The (term, index) at which the most recently proposed batch ends.
         self._proposed = (0, 0)
 
     def __call__(self) -> float:
-        """Propose periodic commands and compare state hashes, as far as either is due.
+        """Propose the application's due commands, such as expiries, and run the state hash check.
 
         Return the seconds until the next call is due.
         """
@@ -76,10 +81,9 @@ class Cron:
         return pause_s if may_pause else INTERVAL_S
 
     def _has_batch_in_flight(self) -> bool:
-        """Whether the last proposed batch of periodic commands is still waiting to be applied.
+        """Whether the commands that this ``Cron`` last proposed are still waiting to be applied.
 
-        Return False if this node has lost the leadership since, because the batch may never be
-        applied.
+        Return False if this node has lost the leadership since, because they may never be applied.
         """
         term, index = self._proposed
         leads_on = self._core.role is Role.LEADER and self._core.term == term
@@ -108,9 +112,10 @@ class Cron:
     def _run_hash_check(self) -> None:
         """Request the peers' state hashes, or reply to the leader's request."""
         driver, hash_check = self._driver, self._driver.hash_check
-        # Read the applied index before asking for the hash. In the other order, the requested entry
-        # could be applied in between. The hash would then be None although the index counts as
-        # applied, and the request would be dropped unanswered.
+        # The leader may have asked for our state hash at some index N. Read ``applied_index``
+        # before calling ``hash_at(N)``. In the other order, N could be applied between the two
+        # reads. We would then see N as applied but have no hash for it, and never answer the
+        # leader.
         request, applied_index = hash_check.request, driver.applied_index
         hash_there = driver.machine.hash_at(request.applied_index) if request else None
         is_due = self._core.role is Role.LEADER and driver.clock.now_s() >= self._next_hash_check_s

@@ -16,12 +16,12 @@ from raft.core.version import PINGS_PROTOCOL
 from raft.driver.driver import Driver
 
 LOAD_WINDOW_S: Final = 1.0
-# A process that uses at least this share of a core counts as busy. Its late answers are then blamed
-# on its load, and not on a sick machine. The share is low, because a process gets little more on a
-# machine shared by several nodes and their clients.
+# A process that uses at least this share of a core counts as busy. If a busy node answers pings
+# late, that is blamed on its load and not on a faulty machine. The threshold is low because on a
+# machine shared by several nodes and their clients, even a saturated process gets little CPU time.
 BUSY_SHARE: Final = 0.2
-# A node that sends this much also counts as busy. It may fill a slow link, which delays its
-# answers.
+# A node that sends this much counts as busy, whatever its CPU use. Its traffic may saturate a slow
+# link, which delays its answers to pings.
 BUSY_BYTES_PER_S: Final = 64 * 1024
 
 

@@ -1,7 +1,7 @@
 """Detects that a node is idle, so that its periodic work may pause.
 
-The thread ``raft-timer`` never pauses, and checks for idleness at each tick. So a request need not
-wake any other thread, and periodic work resumes within a tick of the event that needs it. A node
+The thread ``raft-timer`` never pauses. At each tick it checks for new activity, and wakes the
+paused work if there is any. So the thread that handles a request only has to set a flag. A node
 that has any problem is never idle.
 """
 
@@ -26,9 +26,9 @@ class Idleness:
         self.is_idle = False
         # Functions to call when the node stops being idle. They run with the node's lock held.
         self.on_end: list[Callable[[], None]] = []
-        # The application sets this function. Given a number of seconds, it returns whether the
-        # application will have no periodic commands to propose for that long, if the node stays
-        # idle.
+        # Set by the application. ``may_pause_cron(seconds)`` returns True if an idle leader may
+        # skip its periodic task for that long, because no command (such as an expiry) will become
+        # due.
         self.may_pause_cron: Callable[[float], bool] = lambda _: False
         self._has_activity = False  # whether ``note_activity`` was called since the last tick
         # The core's term, leader and last index at the last tick. A change counts as activity.

@@ -170,22 +170,22 @@ class Inbox:
         clock.on_report(report)
         leads = self._core.role is Role.LEADER
         if leads and clock.due_offset_ms(voters, clock.agreed_offset_ms) is not None:
-            # The voters' wall clocks have moved against the cluster time, so the logged offset
-            # between the two must change. Run the application's periodic task now, which proposes
-            # the new offset.
+            # The log records the offset between the cluster's shared clock and Unix time. The
+            # voters' wall clocks now show a different offset. Run the application's periodic task
+            # at once, which proposes the new value.
             self._driver.applier.wake_cron_locked()
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
-        """Send commits without delay to a follower of an older version that has made this request.
+        """Stop delaying commits to an old-version follower that has forwarded a write or a read.
 
         Newer followers ask for that with a CommitSubscription when they need it. Older ones can't,
-        so any forwarded write or read from them counts as such a subscription.
+        so any request from them counts as such a subscription.
         """
         if self._links.version_of(request.sender).protocol < SUBSCRIPTIONS_PROTOCOL:
             self._core.leadership.subscribe(CommitSubscription(*request[:3]))
 
     def _dispatch_chunk_message_locked(self, message: Message) -> None:
-        """Pass on the contents of snapshot messages, and of large entries from an older leader.
+        """Hand a snapshot message to the snapshotter, or a ``LegacyChunk`` to its buffer.
 
         The core has seen these messages already, but has only counted them as signs of life.
         """
@@ -214,12 +214,12 @@ class Inbox:
         leads = core.role is Role.LEADER
         self._links.put(hash_check.on_report(report, core.membership, leads=leads))
         if not leads:
-            # Run the periodic task now, which answers the request.
+            # The leader may be asking for our state hash. ``Cron`` sends the answer, so wake it.
             self._driver.applier.wake_cron_locked()
         if hash_check.halt_reason and was_well:
-            # This node's state is wrong, so it stops serving. Queue the write of the file
-            # ``halted`` before failing the requests, so that the halt is on disk before any client
-            # learns of it.
+            # This node's state differs from the majority's, so it stops serving. A file ``halted``
+            # makes that survive a restart. Write the file before failing the requests, so that it
+            # is on disk before any client learns of the halt.
             callbacks.append(self._driver.halt_file.update)
             core.step_down_permanently()
             self._driver.tracker.fail_all(hash_check.halt_reason)
@@ -269,8 +269,9 @@ class Inbox:
         If the peer is our leader, also tell it that this node is alive.
         """
         with self._driver.core_lock:
-            # A leader of version 0.1.0 does not understand our keepalive, so it will soon step down
-            # for lack of answers. Do not reset the election timer for such a leader.
+            # Make an exception for a leader of version 0.1.0. It does not understand our
+            # keepalives, so it will soon step down for lack of answers. A new election will be
+            # needed then, so let our election timer run.
             if not self._links.version_of(
                 member_id
             ).is_protocol_1 and self._core.on_partial_message(member_id):
@@ -299,10 +300,11 @@ class Inbox:
             self._links.put([LegacyChunkReply(*ids, digest, size_bytes, size_bytes)])
 
     def _resolve_append_reference_locked(self, reference: AppendReference) -> AppendEntries:
-        """Turn an older leader's append, whose data came ahead in chunks, into an AppendEntries.
+        """Rebuild an AppendEntries that an old-version leader has sent in two parts.
 
-        If that data is no longer buffered, return a plain heartbeat instead, and tell the leader to
-        send the data again.
+        Such a leader first sends a large entry's data in chunks, and then ``reference``, an append
+        without the data. If the data is no longer buffered, return a plain heartbeat instead, and
+        tell the leader to send the data again.
         """
         data = self._driver.legacy_chunks.get(reference.digest, self._driver.clock.now_s())
         if data is not None:

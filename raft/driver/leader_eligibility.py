@@ -36,7 +36,8 @@ class LeaderEligibility:
         self._driver = driver
         self._core = driver.core
         self._disk_health = driver.disk_health
-        self._next_transfer_s = 0.0  # the earliest time for another transfer due to a full disk
+        # The earliest time at which a full disk may trigger another leadership transfer.
+        self._next_transfer_s = 0.0
 
     def on_disk_space_change(self) -> None:
         """React to a change in free disk space without waiting for the next tick.
@@ -82,9 +83,9 @@ class LeaderEligibility:
     def _update_disk_space_locked(self) -> None:
         core, tracker = self._core, self._driver.tracker
         refused = tracker.disk_space_alarm
-        # During a leadership transfer, leave ``tracker.disk_space`` as it is, so that writes are
-        # not rejected for this node's full disk. They wait for the next leader, which may have
-        # space.
+        # Updating ``tracker.disk_space`` to "full" makes writes fail at once. Skip the update
+        # during a leadership transfer, so that writes wait for the next leader instead, which may
+        # have space.
         if core.leadership.transferee is None:
             tracker.disk_space = (
                 core.leadership.effective_disk_space(core.disk_space)

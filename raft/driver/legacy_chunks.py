@@ -23,14 +23,14 @@ from typing import Final
 
 from raft.core.messages import DIGEST_BYTES, LegacyChunk
 
-# The most bytes of large entries that a follower buffers. A leader never sends this much data ahead
-# of the appends that refer to it.
+# An old-version leader sends a large entry's data first, and the append for it afterwards. A
+# follower buffers at most this much of such data. No leader has that much outstanding.
 HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-# A follower drops a large entry's buffered data if neither more data nor the entry's append arrives
-# within this time. The leader has then failed, or abandoned the write.
+# A follower drops the buffered chunks of a large entry if it hears nothing more about that entry
+# for this long. The leader has then failed, or abandoned the write.
 HELD_S_MAX: Final = 30.0
-# After the entry has arrived, the data is kept this much longer. If the reply is lost, the leader
-# sends the reference again.
+# Buffered chunks are kept this much longer after their ``AppendReference`` has arrived. If our
+# reply is lost, the leader resends only that message, without the chunks.
 HELD_AFTER_S: Final = 3.0
 
 
@@ -47,11 +47,12 @@ class _BufferedPayload:
 
 
 class LegacyChunkBuffer:
-    """Buffers the data of large entries on a follower until their appends arrive."""
+    """Collects a large entry's data, which an old-version leader sends before the append itself."""
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        # The buffered data by digest, the most recently extended last.
+        # The buffered data of each large entry, keyed by the data's hash. The dict is in LRU order:
+        # an item moves to the end when it receives a chunk.
         self._held: dict[bytes, _BufferedPayload] = {}
 
     def add(self, chunk: LegacyChunk, now_s: float) -> int:

@@ -105,8 +105,8 @@ class Peers:
     def other_nodes(self) -> dict[MemberId, str]:
         """The other nodes' names by member id, except the witness and nodes known to be dead.
 
-        Linked peers are included as well as members. A node that has just joined learns the
-        membership only from the log, but the other members have dialled it before that.
+        This includes peers that have a link to this node but are not in its membership. A node that
+        has just joined needs that: the members connect to it before its log tells it who they are.
         """
         known = {member.member_id: member.node_id for member in self._core.membership.members}
         known |= {member_id: link.peer.node_id for member_id, link in list(self._links.items())}
@@ -120,8 +120,9 @@ class Peers:
     def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
         """Send ``data`` to the application on one node. The message may be lost.
 
-        Return False, and send nothing, if the node is not connected in both directions, or if its
-        application version has a ``PeerVersion.level`` below ``level``.
+        ``level`` is the lowest application version (``PeerVersion.level``) that understands the
+        message. Return False, and send nothing, if the node is older than that or is not connected
+        in both directions.
         """
         link = self._links.get(member_id)
         can_answer = link is not None and link.is_up and member_id in self._links.connected
@@ -131,9 +132,10 @@ class Peers:
         return True
 
     def has_backlog(self, member_id: MemberId) -> bool:
-        """Whether many app messages are queued for this node.
+        """Whether many application messages are waiting to be sent to ``member_id``.
 
-        Sending more could fill the queue, so that broadcasts are dropped.
+        The caller should then hold back. If the queue fills up, further messages are dropped,
+        including broadcasts.
         """
         link = self._links.get(member_id)
         return link is not None and link.has_app_backlog
@@ -154,7 +156,10 @@ class Peers:
             ]
 
     def versions(self) -> Sequence[PeerVersion]:
-        """The versions of the other members; FIRST_VERSION for one that is not known to be alive."""
+        """The versions of the other members.
+
+        A member that may be down is reported as the oldest possible version, FIRST_VERSION.
+        """
         with self._lock:
             return [
                 self._links.version_of(m.member_id)

@@ -1,8 +1,8 @@
 """Sends each follower its next entries, from memory or disk, or schedules a snapshot.
 
-The core decides what to send and when (``raft/core/replication_policy.py``), and usually has it in
-memory. Older entries are read from disk by the thread ``snapshot-transfer``, because the event loop
-must not block on a disk. If they are compacted, a snapshot is requested.
+The core decides what to send and when (``raft/core/replication_policy.py``). Recent entries come
+from memory. Older ones are read from disk by the thread ``snapshot-transfer``, because the event
+loop must not block on a disk. A follower that needs compacted entries gets a snapshot instead.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class Replicator:
         ``on_snapshot_due(member_id, match_index)`` is called when a follower needs entries that
         have been compacted.
         """
-        # Takes the node's lock, and on exit lets the driver react to changes of the core.
+        # A context manager for the node's lock. On exit, the driver acts on whatever has changed in
+        # the ``RaftCore``, such as its role.
         self._core_lock = core_lock
         self._core = core
         self._disk = disk
@@ -77,8 +78,8 @@ class Replicator:
         entries = self._read(due)
         with self._core_lock:
             self._reading_for.discard(member_id)
-            # The follower may need other entries by now than those that were read. Then nothing is
-            # sent here, and the event loop's next iteration finds the right ones.
+            # The follower's next_index may have changed during the disk read. In that case nothing
+            # is sent here, and the event loop's next iteration finds the right entries.
             if append := self._core.leadership.append_from_disk_entries(member_id, entries):
                 self._links.put([append])
 

@@ -26,7 +26,7 @@ class _Chunk(NamedTuple):
 
     end_offset: int
     sent_s: float
-    in_flight_count: int  # how many chunks were unacknowledged once this one was sent
+    in_flight_count: int  # the number of unacknowledged chunks just after sending this one
 
 
 class SendWindow:
@@ -38,8 +38,9 @@ class SendWindow:
         self._chunks_max = 1
         self._in_flight: deque[_Chunk] = deque()
         self._quickest_s = math.inf
-        # The window size that each recent round trip suggests. The largest one counts, because a
-        # queue delays every chunk, whereas a busy moment at either node delays only a few.
+        # Each recent round trip yields a suggested window size: the slower the trip, the smaller
+        # the size. The maximum is used, so the window shrinks only if all trips are slow. That
+        # indicates a real queue, whereas a busy moment at either node delays only a few chunks.
         self._suggested: deque[int] = deque(maxlen=CHUNKS_MAX)
         # The chunks before this offset may have been sent twice. An acknowledgement does not say
         # which copy it answers, so their round trips are not measured (Karn's algorithm).

@@ -63,26 +63,29 @@ RETRY_S: Final = 5.0
 # A transfer is given up after this much silence. The leader then frees its copy of the state and
 # the entries kept for the follower, and the follower deletes what it has received.
 TRANSFER_TIMEOUT_S: Final = 120.0
-# While a follower receives a snapshot, the log keeps the entries after it, or the follower would
-# soon need another snapshot. For that the log may grow to PINNED_FACTOR times its usual size. That
-# may be too little, because a large snapshot takes long to send, and two large commands can fill a
-# short log. So if the disk has room, the log may also grow to PINNED_FACTOR times the snapshot's
-# size, or PINNED_FACTOR times this value.
+# While a follower receives a snapshot, the log is not compacted past that snapshot. Otherwise the
+# follower would soon need another one. The log may meanwhile grow to PINNED_FACTOR times its usual
+# size limit.
+#
+# That is too little if the snapshot is large, or the limit small. So if the disk has room, the cap
+# is PINNED_FACTOR times the largest of: the usual limit, the snapshot's size, and PINNED_BYTES_MIN.
 PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
-# How long the entries after a snapshot are kept once a follower has installed that snapshot.
+# After a follower has installed a snapshot, it needs the entries that follow. They are protected
+# from compaction for this long.
 PINNED_AFTER_S: Final = 10.0
 # The most snapshots that are sent at the same time. Each needs a copy of the state on this node's
 # disk.
 TRANSFERS_MAX: Final = 2
 # Compaction keeps at most this many of the newest entries for slow followers, however small they
-# are. Applying that many takes seconds, so a snapshot would be no slower.
+# are. A follower that is further behind would need seconds to apply the entries, so it may as well
+# get a snapshot.
 TAIL_ENTRIES_MAX: Final = 200_000
-# When the disk runs low on space, the log's size limit shrinks to a quarter of the free space, but
-# not below an eighth of the usual limit.
+# When the disk runs low on space, the log's size limit becomes max(free space / FREE_SPACE_DIVISOR,
+# usual limit / SHORT_LOG_DIVISOR), but never more than the usual limit.
 FREE_SPACE_DIVISOR: Final = 4
 SHORT_LOG_DIVISOR: Final = 8
-# If a follower needs a second snapshot right after installing one, the node's status lists it as
-# left behind for this long.
+# A follower that needs another snapshot right after installing one can't keep up. It is listed in
+# ``NodeStatus.left_behind`` for this long.
 BEHIND_S: Final = 60.0
 
 
@@ -154,9 +157,9 @@ class _OutgoingTransfer:
     began_s: float
     sent_s: float
     # How often a chunk was resent since the follower last answered. The transfer times out by this
-    # count, and not by the clock. A follower that is installing the snapshot only answers chunks,
-    # and none are resent while the thread state-flusher is busy here. A clock would blame the
-    # follower for that silence.
+    # count, not by the clock, because a follower speaks only in reply to a chunk. Our thread
+    # state-flusher does the resending, and can be busy for long. A clock would blame the follower
+    # for that silence.
     resends_count: int = 0
     window: SendWindow = field(default_factory=SendWindow)  # The snapshotter's lock guards it.
 
@@ -206,8 +209,8 @@ class Snapshotter:
         # For each follower that has installed a snapshot: the snapshot's index, and when that was.
         self._installed: dict[MemberId, tuple[int, float]] = {}
         self._snapshot_bytes = 0  # the size of the last snapshot that was sent
-        # For each follower that could not keep up: when it last needed another snapshot right after
-        # installing one.
+        # Follower -> the last time that it needed two snapshots in a row, which shows that it can't
+        # keep up.
         self._behind_s: dict[MemberId, float] = {}
         self._incoming: _IncomingTransfer | None = None
         # set by ``wake``: state-flusher must not sleep before its next check
@@ -272,7 +275,7 @@ class Snapshotter:
         return self._clock.now_s() - installed_s < PINNED_AFTER_S
 
     def progress(self) -> dict[MemberId, float]:
-        """The fraction of its snapshot that each receiving follower has."""
+        """For each follower that is being sent a snapshot: the fraction received, from 0 to 1."""
         with self._lock:
             waiting = dict.fromkeys(self._wanted, 0.0)
             sent = {
@@ -340,7 +343,10 @@ class Snapshotter:
         )
 
     def on_reply(self, reply: SnapshotReply) -> None:
-        """Handle a follower's reply to a chunk of this term, and send the next chunks."""
+        """Handle a follower's reply to a snapshot chunk, and send the next chunks.
+
+        The reply must be from the current term.
+        """
         with self._lock:
             outgoing = self._outgoing.get(reply.sender)
             if outgoing is None or outgoing.snapshot_id != reply.snapshot_id:
@@ -427,9 +433,10 @@ class Snapshotter:
             is_whole = chunk.is_last
         with self._lock:
             self._incoming = incoming
-            # Set is_complete under the same lock as _incoming. If it were set earlier, the thread
-            # state-flusher could install the snapshot and clear _incoming in between. The
-            # assignment above would then bring it back, and it would be installed twice.
+            # Set ``is_complete`` only here, together with ``_incoming``. If it were set earlier,
+            # the thread state-flusher could install the snapshot and clear ``_incoming`` first. The
+            # assignment above would then restore ``_incoming``, and the snapshot would be installed
+            # twice.
             incoming.is_complete = is_whole
             if is_whole:
                 self._due.notify()
@@ -516,9 +523,9 @@ class Snapshotter:
             return True
         if (growth_bytes := self._disk.size_bytes - self._saved_log_bytes) > 0:
             log_bytes = self._save_share * self._affordable_log_bytes() / 2
-            # Save when the log has grown enough, not counting the chunks of long commands that are
-            # still incomplete. A save would only copy those chunks from the log into the state,
-            # where they are needed only until the command is complete.
+            # Save when the log has grown enough. Don't count the pieces of split commands that are
+            # still arriving: a save would only move those bytes from the log into the state file,
+            # and free nothing.
             if growth_bytes > log_bytes + sum(self._machine.parts.progress().values()):
                 return True
         interval_s = self._save_share * SAVE_INTERVAL_S
@@ -533,7 +540,8 @@ class Snapshotter:
         to be logged too.
         """
         free_bytes = self._disk.bytes_free()
-        # A witness never shortens its log, because the log is all the data that it has.
+        # Use the full limit if there is enough free space. A witness always uses it, because its
+        # log is all the data that it has.
         if free_bytes >= DISK_WARNING_BYTES or self._disk.is_witness:
             return self._log_bytes_max
         shortest_bytes = self._log_bytes_max // SHORT_LOG_DIVISOR
@@ -651,8 +659,8 @@ class Snapshotter:
         except (OSError, StateError) as error:
             self._reject_snapshot(incoming, error)
             return
-        # Save the present state first. The state machine may find out only while loading the
-        # snapshot that it is damaged, and must then be able to load its own state again.
+        # Save the current state first. The snapshot may turn out to be damaged halfway through
+        # loading, and the state machine must then be able to reload the old state.
         self.save()
         try:
             with self._saving:

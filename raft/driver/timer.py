@@ -61,15 +61,16 @@ class Ticker:
                 leader_id = self._core.leader_id
                 driver.leader_changed.wait(self._sleep_s_locked())
                 if self._core.leader_id != leader_id:
-                    # The leader has changed, which has restarted the election or heartbeat timers.
-                    # Do not deliver ticks for the time slept before the change, or they would
-                    # expire early.
+                    # The leader has changed, which has restarted the election or heartbeat timer.
+                    # Discard the time slept before the change, or the restarted timer would expire
+                    # early.
                     last_s = driver.clock.now_s()
                     self._update_idleness_locked(last_s)
             driver.loop.replace_thread_if_blocked()
             now_s = driver.clock.now_s()
-            # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
-            # peers' messages may be waiting in the sockets, and must be read first.
+            # A pause of this process (SIGSTOP, suspend) counts as one heartbeat interval at most.
+            # Otherwise timeouts would fire on resuming, although the peers' messages are waiting
+            # unread in the sockets.
             ticks = min(int((now_s - last_s) / TICK_S), ticks_max)
             last_s = now_s if ticks == ticks_max else last_s + ticks * TICK_S
             if ticks:
@@ -83,7 +84,8 @@ class Ticker:
             needs_loop = self._needs_loop_locked()
         if needs_loop:
             driver.loop.wake()
-        # Send here and not on the event loop, which may be busy for a long time.
+        # Send the tick's messages, such as pings, from this thread. The event loop may be busy for
+        # a long time.
         for link in links:
             link.send()
 
@@ -123,8 +125,8 @@ class Ticker:
         is_led = core.leader_id is not None and core.leadership.transferee is None
         if not is_led or driver.tracker.reads.waiting:
             return TICK_S
-        # While writes are pending, wake up every STEP_S_MAX. Applying one of them may block the
-        # event loop, and this thread then has to start a replacement for the loop's thread.
+        # While writes are pending, wake up every STEP_S_MAX to watch the event loop. If a slow
+        # write blocks the loop's thread, the timer thread starts a new thread to run the loop.
         return min(
             self._idle_sleep_s, PING_TICKS * TICK_S if driver.tracker.is_empty else STEP_S_MAX
         )
@@ -151,23 +153,23 @@ class Ticker:
     def _monitor_locked(self, ticks: int, now_s: float) -> None:
         """Check the peers, the disk and the pending requests.
 
-        An idle node calls this only now and then. ``ticks`` does not include the ticks of the
-        skipped calls, which is harmless because nothing can time out on an idle node.
+        An idle node skips most calls, and the skipped ticks are never made up. That is harmless,
+        because nothing can time out on an idle node.
         """
         driver, core = self._driver, self._core
         core.check_invariants()
         core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
-        # While only some chunks of a long command have been applied, keep the node from going idle.
-        # The tracker needs all ticks to time out that command if its proposer has died.
+        # Stay out of idle mode while a split command is only partly in the log. An idle node skips
+        # ticks, and the ticks are needed to time out that command if its proposer has died.
         if driver.machine.parts.progress():
             driver.idleness.note_activity()
         self._eligibility.tick_locked(ticks)
         driver.legacy_chunks.evict_expired(now_s)
         driver.after_change_locked()
         driver.tracker.tick(ticks, now_s)
-        # Close the links to servers that are not members. Keep a link while that server leads, is
-        # still being sent the log, or is connected to us, so that a removed member can learn of its
-        # removal.
+        # Close the links to servers that are not members. There are three exceptions: the leader,
+        # servers that we still replicate to, and servers that are connected to us. A removed member
+        # needs those links to learn of its removal.
         needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
         driver.callbacks.extend(driver.links.remove_unneeded(core.membership, needed))
         # If the system could not start a link's thread when the link was created, try again.
@@ -177,13 +179,14 @@ class Ticker:
     def _report_clock_locked(self, now_s: float) -> None:
         """Send the peers our clock readings, each heartbeat interval or if the wall clock jumps.
 
-        Also repeat a leader's report of low disk space, and log when this machine's clock goes
-        wrong or right.
+        Two other jobs share that schedule. A leader that is short of disk space tells its followers
+        again. And a log line is written when the warning about this machine's clock begins or ends.
         """
         driver, clock = self._driver, self._driver.cluster_clock
         if clock.poll_wall_clock_jump():
-            # End idleness, because a leader may now have to propose a new offset between cluster
-            # time and Unix time, which its periodic task does.
+            # The wall clock has jumped, so a leader may have to log a new offset between cluster
+            # time and Unix time. The periodic task does that, and an idle node pauses that task. So
+            # leave idle mode.
             driver.idleness.note_activity()
         elif now_s < self._next_clock_s:
             return

@@ -41,7 +41,7 @@ from raft.requests.pending import PendingRequest, with_error
 
 @dataclass(slots=True)
 class _ChunkedWrite:
-    """A write with long commands, of which some chunks still have to be proposed and applied."""
+    """A write that is too large for one log entry, and is being proposed chunk by chunk."""
 
     write_id: int
     pending: PendingRequest
@@ -61,10 +61,10 @@ class ChunkedWrites:
         write: Callable[[PendingRequest], None],
         deadline_s: Callable[[int], float],
     ) -> None:
-        """``write`` proposes a request without splitting its commands, or raises RaftError.
+        """Both callbacks are methods of ``RequestTracker``.
 
-        ``deadline_s`` returns the deadline for a write of a given size. Both are methods of
-        ``RequestTracker``.
+        ``write`` proposes a request as it is, one log entry for each command, or raises RaftError.
+        ``deadline_s`` returns the deadline for a write of a given size.
         """
         self._config = config
         self._rng = rng
@@ -75,8 +75,9 @@ class ChunkedWrites:
         # Whether the chunk in flight has been applied or has failed. Its callback sets this without
         # the node's lock.
         self._is_chunk_done = False
-        # The ids of failed writes whose chunks the nodes still buffer. The next chunk is proposed
-        # together with entries that discard them. Callbacks add ids without the node's lock.
+        # The ids of failed writes whose chunks are still buffered on all nodes. A DROP entry for
+        # each id is proposed along with the next chunk of any write. Callbacks add ids without the
+        # node's lock.
         self._failed_ids: deque[int] = deque()
         # On the leader: for how long each incomplete write has made no progress. The key is (write
         # id, bytes received), so progress restarts the count.
@@ -91,8 +92,8 @@ class ChunkedWrites:
         its_chunks, rest = chunks.split_commands(
             write_id, pending.commands, config.chunk_threshold_bytes, config.chunk_bytes
         )
-        # Never acknowledge this write before it is applied. Its chunks may be discarded before
-        # then, and the write would not be executed.
+        # Never acknowledge a split write before it is applied. Nodes may discard its buffered
+        # pieces, for example after a stall, and the write is then not executed.
         pending.ack_before_apply = False
         if pending.preserve_order:
             pending.commands, pending.on_done = (
@@ -103,8 +104,8 @@ class ChunkedWrites:
             return
         write = _ChunkedWrite(write_id, pending, size_bytes, next(its_chunks), its_chunks)
         pending.on_done = partial(self._on_write_done, write, pending.on_done)
-        # Logging the chunks takes time, so the commands get a fresh timestamp when they are finally
-        # proposed.
+        # The entries that execute the commands are proposed only after all their data chunks, which
+        # takes time. So give them a fresh timestamp at that point.
         pending.commands, pending.needs_timestamp = rest, True
         self.waiting.append(write)
 
@@ -120,8 +121,9 @@ class ChunkedWrites:
                 if sent is not None:
                     _on_chunk_result(write, sent)
                 self._propose(write)
-            # It is unknown whether a chunk was committed. But a chunk executes nothing, so the
-            # write has definitely not been executed, and its caller may retry.
+            # One piece of a split command may or may not have been committed. Either way the
+            # command has not run, because only its final entry executes it. So the caller may
+            # safely retry.
             except OutcomeUnknownError:
                 error = BusyError("no majority has accepted this long write; try again")
                 failed += with_error(self.take_all(), error)
@@ -151,7 +153,9 @@ class ChunkedWrites:
             admitted_index=pending.admitted_index,
         )
         self._write(sent)
-        for _ in drops:  # only now, because ``_write`` may refuse them
+        # Forget the failed writes only after ``_write`` has accepted their DROP entries, because it
+        # may raise.
+        for _ in drops:
             self._failed_ids.popleft()
         self._sent, self._is_chunk_done = sent, False
 
@@ -200,7 +204,7 @@ def _on_chunk_result(write: _ChunkedWrite, sent: PendingRequest) -> None:
     Raises RaftError if the write can't continue.
     """
     if isinstance(sent.error, AskAgainError) and write.has_begun:
-        return  # the chunk had to wait and was handed back, so propose it again
+        return  # the chunk waited for a leader and was never appended, so propose it again
     if sent.error is not None:
         raise sent.error
     if sent.results[-1] is not chunks.ChunkOutcome.KEPT:
@@ -210,9 +214,10 @@ def _on_chunk_result(write: _ChunkedWrite, sent: PendingRequest) -> None:
 
 
 def _finish_write(on_done: Callable[[PendingRequest], None], pending: PendingRequest) -> None:
-    """Remove the results of chunk entries from the write's results, and call ``on_done``.
+    """Complete a write that was split into chunks, with one result for each real command.
 
-    The write fails if a long command could not be executed because its chunks were gone.
+    The results of the individual chunks are removed before ``on_done`` is called. The write fails
+    if a command could not be executed because its buffered chunks had been discarded.
     """
     lacks_chunks = any(result is chunks.ChunkOutcome.MISSING for result in pending.results)
     pending.results = [
@@ -220,7 +225,7 @@ def _finish_write(on_done: Callable[[PendingRequest], None], pending: PendingReq
     ]
     if lacks_chunks and pending.error is None:
         text = "a long command was given up before it was whole"
-        # If the write has results, some of its other commands were executed. Then it must not fail
-        # with an error that invites a retry.
+        # One command of this write was not executed. If there are results, the write's other
+        # commands were, so a retry is unsafe: report an unknown outcome instead of BusyError.
         pending.error = OutcomeUnknownError(text) if pending.results else BusyError(text)
     on_done(pending)

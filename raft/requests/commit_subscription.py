@@ -1,11 +1,15 @@
-"""Asks the leader to send all commits at once, because a client of this follower waits for them.
+"""Asks the leader to report every commit without delay, while a follower's client waits for one.
 
-A leader knows which commits a follower's own reads and writes wait for. Other commits reach the
-follower after a delay (``raft/core/replication_policy.py``), unless it *subscribes* to them.
+A leader normally delays and batches its commit notifications to a follower
+(``raft/core/replication_policy.py``). It makes an exception for reads and writes that the follower
+has forwarded. But a client may also be waiting for other clients' writes, which the leader can't
+know. The follower then *subscribes* to all commits.
 
 Rule 1: a subscription expires after SUBSCRIPTION_TICKS, so nobody has to end it. It is renewed
 three times in that period, which also makes up for a lost message.
+
 Rule 2: the subscription is sent again at once when the leader or the connection to it changes.
+
 Rule 3: nothing here matters for safety.
 
 No I/O: ``raft/requests/tracker.py`` sends the messages.
@@ -23,36 +27,37 @@ RENEWAL_TICKS: Final = SUBSCRIPTION_TICKS // 3
 
 
 class CommitSubscriber:
-    """Asks the leader to tell this follower of each commit at once, while a client waits for that.
+    """Asks the leader to send this follower each new commit index without the usual delay.
 
-    All methods but ``expect_commits`` need the node's lock.
+    It does so while a client of this node is waiting for other clients' writes. All methods but
+    ``expect_commits`` need the node's lock.
     """
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._now_ticks = 0
         self._wanted_until_ticks = 0
-        self._due_ticks = 0  # when the subscription must be sent to the leader again
+        self._due_ticks = 0  # when the next ``CommitSubscription`` message to the leader is due
 
     def expect_commits(self) -> bool:
-        """Record that a client of this node waits for new commits.
+        """Record that a client of this node is waiting for other clients' writes to commit.
 
-        Return True if a subscription may have to be sent to the leader now.
+        Return True if a ``CommitSubscription`` message may be due now. That message asks the leader
+        to report commits without delay.
         """
         self._wanted_until_ticks = self._now_ticks + RENEWAL_TICKS
         return self._due_ticks <= self._now_ticks and not self._core.is_serving_leader
 
     @property
     def is_wanted(self) -> bool:
-        """Whether a client of this node has recently waited for new commits."""
+        """Whether ``expect_commits`` was called within the last RENEWAL_TICKS."""
         return self._now_ticks < self._wanted_until_ticks
 
     def tick(self, ticks: int) -> None:
-        """Advance the renewal timer."""
         self._now_ticks += ticks
 
     def resync(self) -> None:
-        """Have the subscription sent again, after a leader change or a reconnect to the leader."""
+        """Make the ``CommitSubscription`` due again, after a leader change or a reconnect."""
         self._due_ticks = 0
 
     def next_message(self) -> CommitSubscription | None:

@@ -49,12 +49,15 @@ class ReadIndexClient:
         self._number = last_number
         self._request: ReadIndexRequest | None = None  # the request in flight
         self._silent_ticks = 0  # ticks since the request was last sent
-        # Whether reads have arrived since the last ReadIndex request was made, and whether one of
-        # them needs the leader to append an entry with the current time first.
+        # ``_is_request_due``: reads have arrived since the last ReadIndex request was made.
+        # ``_needs_timestamp``: one of those reads needs the leader to log the current time first.
         self._is_request_due = self._needs_timestamp = False
 
     def register_read(self, *, needs_timestamp: bool = False) -> int:
-        """Register a read. Returns the number of the next request, whose reply it must wait for."""
+        """Register a read, and return the number of the next ReadIndex request to the leader.
+
+        The read must wait for the reply to that request.
+        """
         self._is_request_due = True
         self._needs_timestamp = self._needs_timestamp or needs_timestamp
         return self._number + 1

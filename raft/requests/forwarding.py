@@ -35,7 +35,8 @@ from raft.requests.pending_writes import ForwardedBatch, PendingWrites
 # If forwarded writes have not been applied this long after the last of them was sent, a message may
 # have been lost. The follower then asks the leader which writes it has accepted.
 RESYNC_TICKS: Final = 50
-# Batches in flight at a time, enough for a distant leader. Further writes accumulate.
+# A follower has at most this many batches of forwarded writes in flight, which is enough even for a
+# distant leader. Further writes wait in a queue.
 INFLIGHT_BATCHES_MAX: Final = 32
 
 
@@ -46,10 +47,10 @@ class ForwardingState(Enum):
     last, and continues from there.
     """
 
-    OPEN = auto()  # batches of writes may be sent
-    REFUSED = auto()  # the leader rejected a batch; wait for the next tick, then resync
-    RESYNC_DUE = auto()  # the leader must be asked which batch it accepted last
-    RESYNCING = auto()  # the leader has been asked; send nothing until it answers
+    OPEN = auto()  # normal operation: writes are forwarded to the leader
+    REFUSED = auto()  # the leader has rejected some writes; go to RESYNC_DUE at the next tick
+    RESYNC_DUE = auto()  # must ask the leader which of our forwarded writes it has accepted
+    RESYNCING = auto()  # waiting for the leader to say which writes it has accepted
 
 
 class Forwarder:
@@ -69,7 +70,11 @@ class Forwarder:
 
     @property
     def is_open(self) -> bool:
-        """Whether writes may be forwarded: no lost or rejected batch is being recovered from."""
+        """Whether writes may be forwarded to the leader now.
+
+        False from a loss or rejection of forwarded writes until the leader has said which ones it
+        accepted.
+        """
         return self._state is ForwardingState.OPEN or self._term != self._core.term
 
     def tick(self, ticks: int) -> None:
@@ -80,11 +85,11 @@ class Forwarder:
             self.resync()
 
     def resync(self) -> None:
-        """Stop forwarding, and ask the leader which batch it accepted last.
+        """Stop forwarding, and ask the leader which of our numbered batches it accepted last.
 
-        Call this when a batch may have been lost or was rejected. The request carries a new stream
-        number, and the leader ignores all batches with an older one from then on. So its answer is
-        final.
+        Call this when a batch of writes may have been lost or was rejected. The question carries a
+        new epoch number (``stream``), and the leader ignores batches of older epochs from then on.
+        So a delayed batch can't be accepted after the leader has answered.
         """
         self._close(ForwardingState.RESYNC_DUE)
         self._silent_ticks = 0
@@ -103,8 +108,8 @@ class Forwarder:
     def next_messages(self) -> Sequence[Proposal]:
         """Return the messages to send to the leader now. The caller must send them at once.
 
-        They are batches of queued writes, or the request for the last batch that the leader
-        accepted.
+        Normally these carry the queued writes. After a loss or a rejection, the only message is an
+        empty proposal, which asks the leader how many batches it has accepted.
         """
         core, writes = self._core, self._writes
         if core.serving_id is None or core.role is Role.LEADER:
@@ -139,10 +144,11 @@ class Forwarder:
         return Proposal(*ids, self._boot, self._stream, number, commands, admitted_index)
 
     def on_reply(self, reply: ProposalReply) -> Sequence[PendingRequest]:
-        """Handle the leader's rejection of a batch, or its answer to which batch it accepted last.
+        """Handle the leader's reply to forwarded writes, and return the writes that have failed.
 
-        The writes of later batches are queued again. If the leader's disk is full, all queued
-        writes fail instead, and are returned.
+        A rejection pauses forwarding. The reply to a ``resync`` names the last batch that the
+        leader accepted; the writes of later batches are then queued again. But if the rejection was
+        for a full disk, all queued writes fail instead.
         """
         if (reply.term, reply.boot, reply.stream) != (self._term, self._boot, self._stream):
             return ()
@@ -167,19 +173,21 @@ class ProposalReceiver:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._term = 0
-        # For each follower process, by boot id: the newest stream number that it has used, and the
-        # number of the last batch accepted from it. A follower starts a new stream after a lost
-        # message.
+        # The boot id of a follower's process -> (its newest ``Proposal.stream``, the last
+        # ``Proposal.number`` accepted from it). ``stream`` is an epoch, which the follower
+        # increments after a lost message.
         self._accepted: dict[int, tuple[int, int]] = {}
 
     def receive(
         self, proposal: Proposal, propose: Callable[[bytes, Sequence[bytes]], object]
     ) -> ProposalReply | None:
-        """Append a follower's batch of commands, if it is the next in that follower's numbering.
+        """Append the commands that a follower has forwarded, unless they are out of sequence.
 
-        Return a reply only if the batch was rejected, or if the follower has asked which batch was
-        accepted last. ``propose(mark, commands)`` appends a MARK entry with the data ``mark`` and
-        then the commands, or raises RaftError if it can't now.
+        Return a reply only if the proposal was rejected, or if the follower has asked which
+        proposal was accepted last.
+
+        ``propose(mark, commands)`` does the appending, or raises RaftError. It logs ``mark`` before
+        the commands, so that the follower can recognize them in the log.
         """
         if self._core.role is not Role.LEADER or proposal.term != self._core.term:
             return None

@@ -62,21 +62,23 @@ class PendingRequest:
         self.term = term
         self.deadline_s = deadline_s
         self.on_done = on_done
-        # The data of the log entries to append, one item for each. A long command is replaced here
-        # by the CHUNK entries that stand for it.
+        # Each item becomes one log entry. A command that is too long for one entry is replaced here
+        # by its ``EntryChunk`` items.
         self.commands = commands
-        # If True, the request may be served through another node that leads, and it survives a
-        # leader change. If False, it fails unless this node leads until it completes.
+        # If True, a follower forwards the request to the leader, and the request survives a leader
+        # change. If False, the request fails if this node is not the leader, or loses the
+        # leadership.
         self.forward_to_leader = forward_to_leader
         # For a write: the commands must be given the current time when they are appended. For a
         # read: the leader must first append an entry with the current time.
         self.needs_timestamp = needs_timestamp
-        # For a write: the applied index at which the caller checked it, for example for
-        # permissions. See ``RaftNode.reject_older_than``.
+        # For a write: the applied index when the caller checked the write's permissions or other
+        # preconditions. See ``RaftNode.reject_older_than``.
         self.admitted_index = admitted_index
-        # For a write: the log indexes of its first unapplied entry and of its last entry. For a
-        # read, next_index stays 0, and last_index is the read index, which must be applied before
-        # the read is answered.
+        # A write occupies the log up to ``last_index``, and ``next_index`` is its first entry that
+        # is not applied yet.
+        #
+        # A read uses only ``last_index``, as its read index. Its ``next_index`` stays 0.
         self.next_index = self.last_index = 0
         # For a read on the leader: the number of the heartbeat round that a majority must answer
         # first. On a follower: the number of the ReadIndex request that the leader must answer

@@ -49,8 +49,8 @@ class ForwardedBatch(NamedTuple):
 class PendingWrites:
     """All of this node's writes in flight, oldest first.
 
-    Most methods return the writes that the event has completed. The caller then calls ``finish`` on
-    each, after releasing the lock.
+    Most methods return the writes that have just succeeded or failed. The caller then calls
+    ``finish`` on each, after releasing the lock.
     """
 
     def __init__(self) -> None:
@@ -101,12 +101,12 @@ class PendingWrites:
         return taken
 
     def record_appended(self, pending: PendingRequest, index: int, term: int) -> None:
-        """Record that the write's unapplied commands are in the log from ``index`` on, in ``term``."""
+        """Record that ``pending.commands`` were appended to the log at ``index``, in ``term``."""
         pending.next_index, pending.last_index = index, index + len(pending.commands) - 1
         pending.term = term
-        # Keep the list ordered by term. The write usually goes last. The exception is a write that
-        # was forwarded to an earlier leader, if its log index becomes known only after this node
-        # has been elected and has appended newer writes.
+        # Keep the list ordered by term. The write usually goes last, but not always. For example,
+        # this node forwards a write, is then elected and appends newer writes, and only afterwards
+        # finds the forwarded write in the log.
         position = len(self._appended)
         while position and self._appended[position - 1].term > term:
             position -= 1
@@ -115,15 +115,17 @@ class PendingWrites:
     def record_forwarded(self, batch: ForwardedBatch) -> None:
         """Record that the writes in ``batch`` have been sent to the leader."""
         for pending in batch.writes:
-            # Never acknowledge a forwarded write before it is applied. An early acknowledgement
-            # requires the write to be on the leader's disk, and this node can't tell that.
+            # Asynchronous replication acknowledges a write once it is on the leader's disk. A
+            # follower can't tell when that is, so a forwarded write always waits until it is
+            # applied.
             pending.ack_before_apply = False
         self._forwarded.append(batch)
 
     def requeue_unaccepted(self, term: int, accepted: int) -> None:
         """Requeue the forwarded writes that the leader of ``term`` will never accept.
 
-        ``accepted`` is the number of the last batch that it did accept.
+        Writes are forwarded in numbered batches. That leader has accepted the batches up to number
+        ``accepted``, and none after it.
         """
         while (
             self._forwarded
@@ -139,9 +141,9 @@ class PendingWrites:
     ) -> list[PendingRequest]:
         """Match applied entries to this node's writes, and return the writes that are complete.
 
-        The leader puts a MARK entry before each batch that a follower has forwarded. This node
-        recognizes its own batches by ``boot``, the random id of this process, with which their MARK
-        entries begin.
+        The leader logs a MARK entry before each batch of writes that a follower has forwarded.
+        ``boot`` is the random id of this process. A MARK entry whose data begins with ``boot``
+        announces one of our own batches.
         """
         done: list[PendingRequest] = []
         placed = self._appended
@@ -160,7 +162,7 @@ class PendingWrites:
         return done
 
     def _requeue_lost(self, term: int) -> None:
-        """Queue the writes again that were given to leaders of terms before ``term``.
+        """Requeue the pending writes from terms before ``term``, because they were lost.
 
         Call this when an entry of ``term`` is applied. Terms never decrease along the log, so those
         writes can't appear in it any more.
@@ -168,8 +170,8 @@ class PendingWrites:
         lost: list[PendingRequest] = []
         while self._appended and self._appended[0].term < term:
             lost.append(self._appended.popleft())
-            # The write's first commands may have been applied already. Queue only the remaining
-            # ones.
+            # One write request can consist of several commands, and the first few may have been
+            # applied already. Requeue only the rest.
             count = lost[-1].last_index - lost[-1].next_index + 1
             lost[-1].commands = lost[-1].commands[-count:]
         while self._forwarded and self._forwarded[0].term < term:
@@ -177,19 +179,22 @@ class PendingWrites:
         self.requeue(*lost)
 
     def _on_own_origin_entry(self, mark: Entry, number: int) -> None:
-        """Record the log indexes of the writes that this node forwarded as batch ``number``.
+        """Record where in the log the leader has put a batch of writes that this node forwarded.
 
-        ``mark`` is the entry that the leader has put directly before those writes.
+        ``number`` is the batch's sequence number. The writes directly follow the entry ``mark``.
         """
         if not self._forwarded or self._forwarded[0][:2] != (mark.term, number):
-            return  # the batch is no longer tracked: its writes have failed, as by a timeout
+            return  # the batch's writes have already failed, for example by timing out
         index = mark.index + 1
         for pending in self._forwarded.popleft().writes:
             self.record_appended(pending, index, mark.term)
             index = pending.last_index + 1
 
     def on_snapshot(self, index: int, term: int) -> list[PendingRequest]:
-        """Fail the writes that a snapshot up to ``index`` may cover, with an unknown outcome."""
+        """Fail the writes that may be included in an installed snapshot, and return them.
+
+        The snapshot does not show whether they ran, so they get OutcomeUnknownError.
+        """
         done = [pending for pending in self._appended if pending.next_index <= index]
         self._appended = deque(pending for pending in self._appended if pending.next_index > index)
         while self._forwarded and self._forwarded[0].term <= term:
@@ -233,7 +238,7 @@ class PendingWrites:
     def reject_queued(self, error: RaftError, now_s: float) -> list[PendingRequest]:
         """Fail and return the queued writes whose deadline is at or before ``now_s``.
 
-        They get ``error``, unless some of their commands were already executed.
+        They get ``error``. A write that was partly executed gets OutcomeUnknownError instead.
         """
         refused: list[PendingRequest] = []
         while self.queued and self.queued[0].deadline_s <= now_s:
@@ -241,11 +246,14 @@ class PendingWrites:
         return _with_definite_error(refused, error)
 
     def fail_held_writes_for_retry(self) -> list[PendingRequest]:
-        """Fail the writes that waited for a leader with AskAgainError, so that live callers retry.
+        """Hand back the writes that had to wait for a leader, by failing them with AskAgainError.
 
-        A client that timed out may have sent the same request to another node, so the waiting copy
-        must not be executed now. A write whose first commands were already executed stays queued,
-        because the rest must be executed too.
+        During the wait, a client may have timed out and sent its write to another node. Executing
+        it here too would run it twice. A caller whose client is still waiting simply proposes it
+        again.
+
+        A write whose first commands were already executed stays queued, because the rest must be
+        executed too.
         """
         recalled = [p for p in self.queued if p.was_held and not p.results]
         if not recalled:
@@ -259,10 +267,10 @@ class PendingWrites:
             self.queued_bytes -= pending.size_bytes
 
     def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
-        """Fail and return the queued writes that their callers checked against too old a state.
+        """Fail and return the queued writes whose permission checks or the like are outdated.
 
-        Those are the writes that were checked before ``admitted_index`` was applied. They get
-        OutdatedError: see ``RaftNode.reject_older_than``.
+        Those are the writes that their callers checked before the entry ``admitted_index`` was
+        applied. They get OutdatedError: see ``RaftNode.reject_older_than``.
         """
         outdated = [pending for pending in self.queued if pending.admitted_index < admitted_index]
         if not outdated:
@@ -271,17 +279,16 @@ class PendingWrites:
         return _with_definite_error(outdated, OutdatedError("the state has changed; try again"))
 
     def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
-        """Fail and return the queued writes that are tied to a term which this node does not lead.
+        """Fail and return the queued writes whose ``only_in_term`` is set, but is not ``led_term``.
 
-        A write is restricted by its ``only_in_term``. ``led_term`` is the term that this node
-        leads, or 0 if it does not lead.
+        ``led_term`` is the current term if this node is the leader, and 0 otherwise.
         """
         others = [pending for pending in self.queued if pending.only_in_term not in (0, led_term)]
         self._remove(others)
         return _with_definite_error(others, AskAgainError()) if others else []
 
     def on_step_down(self, committed_index: int, error: RaftError) -> list[PendingRequest]:
-        """Fail the uncommitted writes that may not be forwarded to another leader.
+        """After losing the leadership: fail the uncommitted writes without ``forward_to_leader``.
 
         Committed writes stay pending. They only have to be applied, which needs no leadership.
         """
@@ -293,8 +300,8 @@ class PendingWrites:
                 p for p in self._appended if p.forward_to_leader or p.last_index <= committed_index
             )
         for pending in self._appended:
-            # Stop acknowledging writes as soon as they are on this node's disk, because the next
-            # leader may overwrite those entries.
+            # The next leader may overwrite these entries, so being on this node's disk is not
+            # enough any more. Acknowledge the writes only once they are applied.
             pending.ack_before_apply = False
         return with_error(failed, error)
 
@@ -307,9 +314,10 @@ class PendingWrites:
 
 
 def _with_definite_error(writes: list[PendingRequest], error: RaftError) -> list[PendingRequest]:
-    """Set ``error``, which says that nothing was executed, on each write, and return the writes.
+    """Fail each write with ``error``, and return the writes.
 
-    A write of which some commands were already executed gets OutcomeUnknownError instead.
+    ``error`` must be one that means "not executed". That would be untrue for a partly executed
+    write, so such a write gets OutcomeUnknownError instead.
     """
     for pending in writes:
         pending.error = error if not pending.results else OutcomeUnknownError(str(error))

@@ -37,10 +37,10 @@ class PendingReads:
 
     def __init__(self) -> None:
         self.waiting: list[PendingRequest] = []
-        # The confirmed heartbeat round and the applied index at the last ``take_ready``. Until one
-        # of them changes, no further read can become ready, so the scan is skipped. ``add`` resets
-        # this only for a read with no ``read_round``. Any other new read still has to wait for an
-        # answer from the followers or the leader.
+        # (confirmed heartbeat round, applied index) at the last ``take_ready``. While both are
+        # unchanged, no read can have become ready, so ``take_ready`` skips its scan. The exception
+        # is a new read that needs no confirmation of the leadership (``read_round`` is 0); ``add``
+        # then resets this field.
         self._last_checked: tuple[int, int] | None = None
 
     def add(self, reader: PendingRequest) -> None:

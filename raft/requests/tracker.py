@@ -59,8 +59,9 @@ APPLY_LAG_MAX: Final = 20_000
 FORWARDING_LAG_TICKS_MAX: Final = 30
 # A request's deadline grows with its size, assuming this rate for the trip to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
-# The ``read_round`` of a read that this leader can't serve yet, for example just after its
-# election. No heartbeat round reaches this number, so the read waits until ``tick`` restarts it.
+# A read waits until a majority has answered the heartbeat with the number ``read_round``. This
+# unreachable number parks a read that the leader can't start yet, for example just after its
+# election. ``tick`` restarts such reads.
 _NOT_BEGUN: Final = sys.maxsize
 
 
@@ -117,23 +118,24 @@ class RequestTracker:
         self._chunked_writes = ChunkedWrites(
             core.config, rng, self._write_unchunked, self.deadline_s
         )
-        # Writes that their callers checked before this index was applied are rejected as outdated.
-        # See ``RaftNode.reject_older_than``.
+        # A write is rejected as outdated if its permission check, or a similar check, is older than
+        # this log index. See ``RaftNode.reject_older_than``.
         self.min_admitted_index = 0
-        # The log may hold a command up to this index that makes the state machine refuse later
-        # commands (``StateMachine.may_refuse_others``). Until it is applied, no write is
-        # acknowledged early.
+        # The last log index that may hold a command which causes later writes to be refused, such
+        # as a permission change (``StateMachine.may_refuse_others``). Until this index is applied,
+        # asynchronous replication acknowledges no write before applying it.
         self._refusing_index = 0
         # Applied writes that can't be acknowledged until the previous leader's lease has expired.
         self._held_for_lease: list[PendingRequest] = []
         self.forwarder = Forwarder(core, self.writes, int(boot_id, 16))
-        # This process's random id. The leader puts it into the MARK entry before each batch of
-        # writes that this node forwards.
+        # This process's random id. The leader logs it before each batch of writes that this node
+        # forwards, so that this node can recognize its own writes in the log.
         self._boot = bytes.fromhex(boot_id)
         self._proposal_receiver = ProposalReceiver(core)
         self.proposals: deque[Proposal] = deque()  # forwarded by followers, not yet appended
         self.forwarded_bytes = 0  # the total size of the commands accepted from followers
-        # While this returns true, the application is holding back queued and forwarded writes.
+        # Set by the application. While it returns True, the leader appends no writes, neither its
+        # own nor those from followers. They stay queued.
         self.should_hold_writes: Callable[[], bool] = lambda: False
         self.commit_subscriber = CommitSubscriber(core)
         # The disk space available to writes, as this node computes it and as the leader reported
@@ -155,7 +157,7 @@ class RequestTracker:
 
     @property
     def has_requests(self) -> bool:
-        """Whether a request is pending, or has arrived since the last ``take_has_requests``."""
+        """Whether this node has pending requests, or had any since ``take_has_requests`` ran."""
         return self._has_had_requests or not self.is_empty
 
     def take_has_requests(self) -> bool:
@@ -184,13 +186,15 @@ class RequestTracker:
             self._leaderless_since_s = self._clock.now_s()
         self.leader_disk_space = DiskSpace.PLENTY
         self.commit_subscriber.resync()
-        # This node has not inspected the entries of other leaders. Any of them may make the state
-        # machine refuse later commands, so acknowledge no write early until they are all applied.
+        # Asynchronous replication acknowledges a write before applying it, but only if the write
+        # can't be refused. An entry from an earlier leader, such as a permission change, could
+        # cause a refusal. So suspend those acknowledgements until the current log is applied.
         self._refusing_index = self._core.log.last_index
         if has_stepped_down:
-            # Only writes that were committed when this node stepped down are safe. So use the
-            # commit index from that moment. The current one may come from the next leader, whose
-            # entries may have replaced ours at the same indexes.
+            # Writes that were not committed when this node stepped down have an unknown outcome.
+            # Judge that by the commit index at that moment, not by the current one. The current one
+            # may come from the next leader, whose entries may have replaced ours at the same
+            # indexes.
             lost = OutcomeUnknownError("this node lost the leadership")
             self._finish_failed(self.writes.on_step_down(self._core.led_commit_index, lost))
         for pending in self._chunked_writes.take_all():
@@ -216,7 +220,8 @@ class RequestTracker:
     def tick(self, ticks: int, now_s: float) -> None:
         """Fail the requests that are past their deadline, and advance the timers for resending.
 
-        A leader also has the chunks of stalled long writes discarded.
+        If a split command has stopped arriving, a leader also proposes to discard its buffered
+        chunks.
         """
         self.read_index_client.tick(ticks)
         self.forwarder.tick(ticks)
@@ -226,8 +231,8 @@ class RequestTracker:
         leads = self._core.role is Role.LEADER
         begun = self._machine.parts.progress() if leads else {}
         if drops := self._chunked_writes.abort_markers_for_stalled(begun, ticks):
-            # If this proposal fails, the stalled writes will time out again, and it is repeated
-            # then.
+            # A failure is harmless. The stalled writes will time out again, and a later tick will
+            # repeat this proposal.
             with suppress(RaftError):
                 self._core.propose(drops)
         text = "no majority has confirmed it in time"
@@ -246,9 +251,9 @@ class RequestTracker:
         """Complete successful requests. Their ``on_done`` callbacks run later, on raft-loop."""
         core = self._core
         for pending in done:
-            # A read is valid only if this node has the same role and term as when the read began.
-            # That always holds here, because any change of role or term fails or restarts all
-            # pending reads before the lock is released.
+            # Assert that a read completes in the same role and term in which it began; otherwise it
+            # could be stale. This always holds, because a change of role or term immediately
+            # cancels or restarts every pending read.
             is_read = pending.next_index == 0
             assert not is_read or (core.role is Role.LEADER) == (pending.cluster_ms is None)
             assert not is_read or pending.term == core.term
@@ -273,7 +278,7 @@ class RequestTracker:
         self._finish_failed(with_error(self._chunked_writes.take_all(), error))
 
     def check_leading(self) -> None:
-        """Raise NotLeaderError or NoLeaderError unless this node leads, and may serve."""
+        """Raise NotLeaderError or NoLeaderError unless this node is a leader ready for requests."""
         if self._is_closed:
             raise NoLeaderError("the node is stopping")
         if self._hash_check.halt_reason:
@@ -358,9 +363,9 @@ class RequestTracker:
     def _may_forward(self) -> bool:
         """Whether this follower may forward its queued writes to the leader now."""
         core = self._core
-        # Keep the writes queued if this node is far behind in applying, because it could not answer
-        # them until it has caught up. Also keep them if its log seems to have stopped advancing. If
-        # it then has to fail them, it can say that they were definitely not executed.
+        # Don't forward while this node is far behind in applying, or has stopped receiving commits.
+        # It could not learn the writes' results in time. A write that times out in the queue is
+        # known not to have run, whereas a forwarded one has an unknown outcome.
         is_behind = core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
         is_lagging = core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
         return core.is_term_durable and not (is_behind or is_lagging)
@@ -368,10 +373,13 @@ class RequestTracker:
     def writable_leader(self) -> WritableLeader | None:
         """Return the leader that a write would go to now, or None if the write would have to wait.
 
-        The leader may be this node. The application uses this when it sends requests to the leader
-        by its own messages. It should repeat the call while such requests wait, because the failure
-        detector pings the leader only while it sees activity. Raises NotLeaderError or
-        NoLeaderError if a write would be refused.
+        The leader may be this node. This is for an application that sends requests to the leader
+        with ``peers.send`` instead of proposing them.
+
+        Keep calling this while such a request is unanswered. Each call counts as activity, and an
+        idle node does not ping the leader, so it would be slow to notice a failure.
+
+        Raises NotLeaderError or NoLeaderError if a write would be refused.
         """
         core, self._has_had_requests = self._core, True
         self._check_can_serve()
@@ -396,18 +404,20 @@ class RequestTracker:
     def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
         """Whether the state machine is sure to accept ``commands`` when it applies them.
 
-        Only then may they be acknowledged early. Neither the present state nor an entry that is
-        still to be applied may lead it to refuse them.
+        Asynchronous replication needs this to acknowledge a write before applying it. A refusal
+        could be caused by the current state, or by an unapplied entry such as a permission change.
         """
-        # Read the applied index before asking the state machine. In the other order, an entry that
-        # makes it refuse commands could be applied in between, and both checks would miss it.
+        # Check the applied index first, and ask the state machine second. In the other order, an
+        # entry such as a permission change could be applied in between. The state machine would not
+        # have known of it yet, and the index would no longer show it as pending.
         is_applied = self._applier.applied_index >= self._refusing_index
         return is_applied and not any(map(self._machine.may_refuse, commands))
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
-        """Note the index of the new commands if they may make the state machine refuse later ones.
+        """Check newly appended commands for one that may cause later writes to be refused.
 
-        No write is acknowledged early until that index is applied.
+        A permission change is an example. Until such a command is applied, asynchronous replication
+        must not acknowledge any write before applying it.
         """
         if any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
@@ -497,9 +507,9 @@ class RequestTracker:
         return True
 
     def _append_forwarded(self, proposal: Proposal, mark: bytes, commands: Sequence[bytes]) -> None:
-        """Append a follower's forwarded commands, after a MARK entry with the data ``mark``.
+        """Append the commands that a follower has forwarded. Raises RaftError if it can't now.
 
-        Raises RaftError if they can't be accepted now.
+        ``mark`` is logged just before the commands, so that the follower can recognize them.
         """
         self._check_writable(commands)
         if self._core.membership.get(proposal.sender) is None:
@@ -526,8 +536,8 @@ class RequestTracker:
         if self.reads.waiting:
             self.complete_ready_reads()
         if self.proposals:
-            # Wake the event loop, because ``flush_writes`` may have held back the followers' writes
-            # until this leader had applied more.
+            # A leader that is behind in applying postpones the writes that followers forward. It
+            # has just made progress, so wake the event loop to try them again.
             self._wake()
 
     def complete_applied_writes(self) -> None:
@@ -562,9 +572,12 @@ class RequestTracker:
         reader.last_index = max(reader.last_index, least)
         if asked_by is not None:
             core.leadership.await_commit(asked_by, reader.last_index)
-        # Confirm the leadership with a round of heartbeats, unless the lease is valid, or this
-        # leader and the asking follower are a majority. In that case a newer leader would have
-        # needed the vote of one of the two. See rule 2 in raft/requests/follower_reads.py.
+        # Confirm the leadership with a round of heartbeats. Two cases need no heartbeats:
+        #
+        # - The lease is valid.
+        # - This leader and the asking follower together are a majority. Both are still in this
+        #   term, so no newer leader was elected before the follower asked. See rule 2 in
+        #   raft/requests/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
@@ -585,10 +598,11 @@ class RequestTracker:
     def start_linearizable_read(self, reader: PendingRequest) -> None:
         """Start or restart a read: locally on the leader, or by a ReadIndex request on a follower.
 
-        Raises NotLeaderError if the leader is too old to answer ReadIndex requests, and
-        NotLeaderError or NoLeaderError if this node can't serve at all. On the leader it may also
-        raise BusyError or NoSpaceError, like ``read``. If this node leads but can't serve yet, the
-        read waits.
+        On a leader that is not ready yet, for example just after its election, the read waits.
+
+        Raises NotLeaderError if the leader runs version 0.1.0, which has no ReadIndex requests.
+        Raises NotLeaderError or NoLeaderError if this node refuses requests, for example because it
+        is stopping. On the leader it may also raise BusyError or NoSpaceError, like ``read``.
         """
         core, self._has_had_requests = self._core, True
         self._check_can_serve()

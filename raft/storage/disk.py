@@ -227,8 +227,8 @@ def bytes_total(directory: Path) -> int:
         status = os.statvfs(directory)
     except OSError:
         status = os.statvfs(_nearest_existing_dir(directory))
-    # ``ulimit -f`` limits only single files. It counts here because a node may keep most of its
-    # data in one file.
+    # ``ulimit -f`` limits only single files. Treat it as a limit on the total anyway, because a
+    # node may keep most of its data in one file.
     return min(status.f_blocks * status.f_frsize or _SIZELESS_BYTES, file_size_rlimit())
 
 

@@ -1,7 +1,7 @@
 """Monitors this node's disk for low space, refused writes and hangs.
 
-``raft/driver/leader_eligibility.py`` acts on the findings. Each section's heading names the thread
-that runs its methods, and whether the node's lock is held.
+``raft/driver/leader_eligibility.py`` acts on the findings. The methods below are grouped by calling
+thread, and the comment above each group says whether the node's lock is held.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
-# Below this much free space, a warning is logged. On a small disk, such as the 64 MiB of /dev/shm
-# in a container, this threshold and the next two are a share of the disk's size instead.
+# Below this much free space, a warning is logged. All three thresholds here are scaled down for a
+# small disk, such as the 64 MiB of /dev/shm in a container.
 DISK_WARNING_BYTES: Final = 256 * 1024 * 1024
 # Below this much free space (the reserve), the application may reject writes that need space.
 DISK_RESERVE_BYTES: Final = 64 * 1024 * 1024
@@ -89,7 +89,7 @@ class DiskHealth:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the disk takes no writes, so that this node neither acknowledges nor votes."""
+        """Whether disk writes hang or fail. The node then can't acknowledge entries or vote."""
         return self.is_hung or bool(self._write_error)
 
     @property
@@ -143,8 +143,9 @@ class DiskHealth:
         if free_bytes >= factor * reserve_bytes(total_bytes):
             self.disk_space = DiskSpace.PLENTY
         elif log_free_bytes >= floor_bytes(total_bytes):
-            # Space is short, but the log still has room. Keep appending even if the state can't
-            # grow, because deletions must get through to shrink it.
+            # Space is short, but the Raft log can still be appended to. Allow that even if the
+            # state file has no room to grow: deletions free space, and they have to be logged
+            # first.
             self.disk_space = DiskSpace.LOW
         else:
             self.disk_space = DiskSpace.NONE
@@ -194,9 +195,10 @@ class DiskHealth:
     # ---- Thread raft-timer, with the lock ------------------------------------------------------
 
     def tick(self, ticks: int, ticks_max: int, *, is_writing: bool) -> bool:
-        """Add ``ticks`` to the current write's duration. Return True if ``is_hung`` has changed.
+        """Time the disk write in progress, in timer ticks. Return True if ``is_hung`` has changed.
 
-        The disk counts as hung while one write has taken more than ``ticks_max``.
+        ``ticks`` is the time since the last call. The disk counts as hung while a single write has
+        been running for more than ``ticks_max``.
         """
         if self._writes_done != self._writes_watched or not is_writing:
             self._writes_watched = self._writes_done

@@ -24,9 +24,10 @@ from typing import Any, BinaryIO, Final
 from raft.util.libc import IS_LINUX, write_back
 
 WRITE_STEP_BYTES: Final = 256 << 10
-# ``written_back_in_steps`` flushes a growing file from start to end, again and again. These are its
-# step size and its pause between two passes. The steps are larger than WRITE_STEP_BYTES, because
-# most of the file is already flushed and each step needs the GIL.
+# ``written_back_in_steps`` makes repeated passes over a file that is being written, and flushes it
+# to disk piece by piece. These are the size of a piece and the pause between passes. Pieces are
+# larger than WRITE_STEP_BYTES to save calls: most are already flushed, and each call has to take
+# the GIL.
 PASS_STEP_BYTES: Final = 1 << 20
 PASS_PAUSE_S: Final = 0.1
 FREE_STEP_BYTES: Final = 8 << 20
@@ -94,8 +95,8 @@ def written_back_in_steps(path: Path) -> Iterator[None]:
 def freed_in_steps(path: Path) -> Iterator[None]:
     """Free the disk space of ``path`` in steps, if the ``with`` block deletes or replaces it.
 
-    The block should sync the directory if the old file must not reappear, truncated, after a power
-    failure.
+    The old file is freed by truncating it. A power failure could undo the deletion but not the
+    truncation, leaving a partial file. To prevent that, sync the directory inside the block.
     """
     fd = None
     with suppress(OSError):
@@ -120,9 +121,9 @@ def close_in_steps(fd: int) -> None:
     with suppress(OSError):
         status = os.fstat(fd)
         if IS_LINUX and not status.st_nlink and status.st_size > FREE_STEP_BYTES:
-            # Open the file anew instead of keeping ``fd``. Before ``_free`` truncates the file, it
-            # has the kernel check that nobody else has it open. That check would miss a child
-            # process that has inherited the same descriptor.
+            # ``_free`` must not truncate a file that is still in use, so it asks the kernel whether
+            # the file is open elsewhere. A child process that has inherited ``fd`` shares the same
+            # open file, and would go unnoticed. So open the file anew instead of keeping ``fd``.
             own_fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY)
     os.close(fd)
     if own_fd is not None:
@@ -133,9 +134,10 @@ def close_in_steps(fd: int) -> None:
 
 
 def await_freed() -> None:
-    """Wait until the ``file-free`` threads have freed their files.
+    """Wait for the background threads that gradually truncate large deleted files.
 
-    Call this before exiting, because the exit would free the remaining space in one slow step.
+    Call this before exiting. Otherwise the kernel frees the rest of each file at once, which can
+    stall the disk.
     """
     for thread in threading.enumerate():
         # A thread that has not started yet is listed too, but can't be joined.

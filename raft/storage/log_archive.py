@@ -4,9 +4,10 @@ A log drops its oldest segments when a saved state covers them. With ``keep_drop
 the directory under another name. Any process may read all of them, while the member goes on
 writing.
 
-Rule 1: the name of an archived segment says which of its entries are valid. Its other entries were
-replaced and must not be used, even if their replacements are missing: resetting a log
-(``ReplicationLog.reset``) leaves a gap in the archive.
+Rule 1: an archived segment's file name gives the range of its valid entries. Any other entries in
+the file were later overwritten, and must never be used. That holds even if the archive lacks the
+entries that replaced them, which can happen after ``ReplicationLog.reset``.
+
 Rule 2: members may differ at the end of their logs, where entries are not committed. Of two entries
 with the same index, the one with the higher term counts (paper 5.4.3). So the log that would win an
 election is read first. The others only fill its gaps, with entries that are known to be committed.
@@ -121,10 +122,10 @@ def committed_prefix(log: MemberLog, index: int) -> MemberLog:
 
 
 def ranges_after(logs: Sequence[MemberLog], index: int) -> Iterator[SegmentRange]:
-    """Yield ranges of segments that hold the entries after ``index``, in order and without gaps.
+    """Yield (index range, segment file) items that cover the entries after ``index``, in order.
 
-    Stop at the first entry that none of the members' ``logs`` has. ``logs`` must be sorted with the
-    most up-to-date log first, because each entry is taken from the first log that has it.
+    Each entry is taken from the first of the members' ``logs`` that has it, so sort them with the
+    most up-to-date first. The iteration ends at the first entry that is missing from all of them.
     """
     while (segment_range := _range_at(logs, index + 1)) is not None:
         yield segment_range
@@ -139,8 +140,8 @@ def _range_at(logs: Sequence[MemberLog], index: int) -> SegmentRange | None:
         if at and index < (end := min(log.ranges[at - 1].end, end_max)):
             return SegmentRange(index, end, log.ranges[at - 1].path)
         if at < len(log.ranges):
-            # This log lacks ``index``, but continues at a later one. Use the less up-to-date logs
-            # only up to there, and then return to this log.
+            # This log has a gap at ``index``. The remaining, less up-to-date logs may fill the gap,
+            # but must not be used beyond its end.
             end_max = min(end_max, log.ranges[at].first)
     return None
 

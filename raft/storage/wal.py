@@ -4,7 +4,7 @@ Rule 1: ``append`` returns only when all its entries are on the disk: one write,
 Rule 2: after a failed write or sync nothing is appended any more. The kernel may have marked the
 pages as clean although they never reached the disk, so a second sync would succeed and save
 nothing. Only a restart finds out what is there. The exception is a write that the disk has refused,
-for example because it is full (RecoverableDiskError). It may be repeated.
+for example because it is full (RecoverableDiskError). Such a write may be retried.
 Rule 3: a record that was written is never changed. To replace an entry, a new record with the same
 index is appended. It supersedes the old entry and all entries after it.
 Rule 4: after the last record, a file holds nothing but zeros. They mark its clean end.
@@ -14,16 +14,16 @@ all at once (``reset``). If a crash interrupts that, the remaining files are sti
 
 A data directory, and what is in its files (integers big-endian, numbers in names hexadecimal):
 
-    identity.json                       the member that owns the directory, and if it is a witness
+    identity.json                       the member that owns the directory; whether it is a witness
     lock                                flock'ed by the process that uses it, and holds its pid
-    halted                              why the hash check has stopped the node, if it has
+    halted                              exists if the node's state differed from the majority's
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
     log-<sequence>-<first>-<end>.kept   an archived segment; entries <first> to <end> - 1 are valid
 
 Each append is one *record*: a header (length, kind, two CRC32) and a payload. The header never
-crosses a sector boundary. The payload is the hard state, if it changed, followed by the entries as
-``raft/core/entries.py`` encodes them.
+crosses a sector boundary. The payload is the hard state (term and vote), if it changed, followed by
+the entries as ``raft/core/entries.py`` encodes them.
 
 Only one thread at a time may append, compact, save the identity or close the log. Any thread may
 read. Read on in ``raft/storage/wal_recovery.py`` (opening the log) and
@@ -183,8 +183,8 @@ class ReplicationLog:
         fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # Write our pid into the lock file. The application may have added an empty second line
-            # to that file, as a flag for its own use, so keep that line.
+            # Write our pid into the lock file. If the file ends with a blank line, keep that: the
+            # application uses the blank line to store a flag.
             end = "\n\n" if os.pread(fd, 32, 0).endswith(b"\n\n") else "\n"
             os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}{end}".encode(), 0))
         except BlockingIOError as error:
@@ -290,10 +290,10 @@ class ReplicationLog:
         offset = next_record_offset(last.records_end)
         size_bytes = offset + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
-        # Start a new segment if the last one is full, or if these entries replace entries of an
-        # earlier segment, because a segment can't hold entries below its first index. That can
-        # happen even if the last segment is empty: its first write may have failed, and this append
-        # may begin at a lower index.
+        # Start a new segment if the last one is full. Also start one if these entries begin below
+        # the last segment's first index, because a segment can't hold such entries. Check that even
+        # if the last segment is empty: it may have been created for a failed append with a higher
+        # index.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
             offset = next_record_offset(last.records_end)
@@ -494,8 +494,9 @@ class ReplicationLog:
                 return
             except RecoverableDiskError:
                 # One system call did both the write and the sync, so it is unknown which of them
-                # failed. Only a failed write may be retried. To find out, repeat them below as two
-                # calls. Writing the data again is needed after a failed sync anyway.
+                # failed. The difference matters: a failed write can be retried later, but a failed
+                # sync is fatal. To find out, do the write and the sync again below, as two calls.
+                # That is safe even if the sync failed, because the data is written anew.
                 pass
             except OSError as error:
                 if error.errno not in NOT_SUPPORTED:

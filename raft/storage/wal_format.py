@@ -1,6 +1,7 @@
 """The on-disk format of the log, and how torn writes are told from corruption.
 
-A segment is a header, records, and zeros. Numbers are big-endian, and sizes are in bytes:
+A segment is a header, records, and zeros. Numbers are big-endian. In this layout, each field is
+followed by its size in bytes:
 
     header   "RLOG" | version 4 | sequence 4 | is reset 4 | first index 8 | base term 8 | term 8 |
              voted for 64 | CRC32 4
@@ -12,9 +13,8 @@ The base term is the term of the entry before the first index.
 
 A disk writes a sector whole or not at all. So after a crash, sectors of the last record may be
 missing, and read as zeros. That is a *torn* record. It was never acknowledged, so it can be cut
-off. Anything else is corruption, and stops the node. Where the two look the same, corruption is
-assumed, with two exceptions: a last record that is all zeros, and a last record in which a whole
-sector is zero.
+off. Anything else is corruption, and stops the node. Some damage could be either. It counts as torn
+if the last record is all zeros, or has a whole sector of zeros. Otherwise it counts as corruption.
 
 Nothing here changes a file. The files are listed at the top of ``raft/storage/wal.py``.
 """
@@ -151,13 +151,13 @@ def archived_path(segment: Path, first: int, end: int) -> Path:
 
 
 class SegmentHeader(NamedTuple):
-    """The log's state when a segment was created.
+    """The header of a segment file: the log's position and hard state when it was created.
 
-    It lets the segment be read without the earlier ones. If earlier segments exist, recovery uses
-    it to check that they belong to the same log.
+    With the header, a segment can be read without the earlier ones. If those exist, recovery checks
+    that they end in the state that this header records.
     """
 
-    sequence: int  # the order of the files
+    sequence: int  # the segment's number, which grows by 1 with each new file
     is_reset: bool  # True if all earlier segments are obsolete: see ReplicationLog.reset
     # The index of the first entry that was written to the segment. The segment holds no lower
     # index. The next segment's first index may be lower than this, if a new leader has overwritten

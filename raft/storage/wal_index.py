@@ -23,8 +23,8 @@ class ContiguousRecords(NamedTuple):
 
     sequence: int  # the segment's sequence number
     offsets: array[int]
-    # For each record: the log index after its last entry that should be used. Further entries in
-    # the record were overwritten later, or were not asked for.
+    # For each record: the exclusive upper bound on the log indexes to read from it. Entries from
+    # that bound on were overwritten later, or are outside the requested range.
     bounds: array[int]
     end: int  # offset at which the last record ends
 
@@ -84,10 +84,10 @@ class WalIndex:
         offset: int,
         size_bytes: int,
     ) -> None:
-        """Add a record (one append) that was written at ``offset`` in the segment ``sequence``.
+        """Register a record (one append), written at ``offset`` in the segment ``sequence``.
 
-        If the log already has entries from the record's first index on, they are dropped from the
-        index.
+        If the new entries overwrite earlier ones, the earlier ones and all after them are
+        forgotten.
         """
         self.hard_state = hard_state
         if not entries:
@@ -165,7 +165,8 @@ class WalIndex:
         before ``last``. Raises IndexError if the log does not hold the whole range.
         """
         runs = []
-        # Hold the lock throughout: otherwise a new record could replace entries already located.
+        # Hold the lock for the whole lookup. Otherwise a concurrent append could overwrite entries
+        # halfway through, and the result would mix old and new ones.
         with self._lock:
             if not self.first <= first <= last <= self.last:
                 held = f"{self.first} to {self.last}"
@@ -190,9 +191,10 @@ class WalIndex:
         return runs
 
     def tail_start(self, bytes_max: int) -> int:
-        """Return roughly the index at which the log's last ``bytes_max`` bytes begin.
+        """Return roughly the log index at which the log's last ``bytes_max`` bytes begin.
 
-        The result is rounded down to the first entry of an append.
+        Sizes are known only for whole records (batches written together), so the result is the
+        first index of a record.
         """
         with self._lock:
             row = len(self._sizes)

@@ -89,9 +89,10 @@ class WalRecovery:
             self._replay(is_last=header is headers[-1])
         last = self.segments.get(self.last_sequence)
         if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
-            # The last segment is empty, so the node crashed right after creating it. If it was
-            # created to overwrite older entries, its first index is too low for the next append. So
-            # delete it. A new segment is created when one is needed.
+            # The last segment is empty, so the node crashed right after creating it. It may have
+            # been meant for entries that overwrite older ones. Those entries were never written, so
+            # its first index would not fit the next append. Delete it; a new segment is created
+            # when one is needed.
             disk.unlink(self.segments.pop(self.last_sequence).path)
             self.last_sequence -= 1
 
@@ -103,8 +104,9 @@ class WalRecovery:
         paths = sorted(self._directory.glob("log-*.seg"))
         if self._identity is not None and not paths:
             raise CorruptLogError(self._directory, 0, "the log of this member is missing")
-        # The first segment is made durable before the identity is saved. So if there is an
-        # identity, an incomplete only segment is corruption, not the result of a crash.
+        # An incomplete last segment means a crash during its creation, so remove it. The exception
+        # is the log's only segment, if identity.json exists. That file is written after the first
+        # segment is durable, so an incomplete segment is then corruption.
         if (len(paths) > 1 or (paths and self._identity is None)) and is_incomplete_segment(
             paths[-1]
         ):
@@ -130,9 +132,9 @@ class WalRecovery:
         """Move on to this segment, after checking that it continues the earlier ones."""
         _sequence, _is_reset, first, base_term, hard_state = header
         path = self.segments[header.sequence].path
-        # Restart the index at this segment's first entry if it is the oldest segment. Also do so if
-        # it begins before all entries found so far, because it then overwrites them all. Either
-        # way, the entries before it have been compacted.
+        # The log begins at this segment's first entry in two cases: this is the oldest segment, or
+        # it starts below all entries found so far and so overwrites them. In both cases, the
+        # entries before ``first`` have been compacted.
         if self.last_sequence == 0 or first < self.index.first:
             self.index.reset(first, base_term)
         if self.last_sequence == 0:

@@ -56,14 +56,15 @@ class Step:
     def __init__(self, loop: EventLoop, run: Callable[[], None]) -> None:
         self._loop, self.run = loop, run
         self.is_due = False
-        # A timer that schedules this step. The code that owns the step sets it to the next time at
-        # which the step has work.
+        # A timer that calls ``schedule``. It is initially off. The creator of this ``Step`` sets it
+        # to run the task at a later time.
         self.timer = loop.call_at(math.inf, self.schedule)
 
     def schedule(self) -> None:
-        """Have the loop run this step soon. Any thread may call this.
+        """Have the event loop run this task soon. Any thread may call this.
 
-        The step runs in the current iteration, or in the next if the loop is already past it.
+        Each iteration runs the scheduled tasks once, in a fixed order. If this task's turn is over,
+        it runs in the next iteration.
         """
         if not self.is_due:
             self.is_due = True
@@ -79,7 +80,7 @@ class EventLoop:
         # Called in each iteration, after the callbacks of sockets and timers. It returns the most
         # seconds that the loop may then sleep, or None to sleep until the next event.
         self.on_iteration: Callable[[], float | None] = _nothing_due
-        self.steps: Sequence[Step] = ()  # the application's steps, in the order in which they run
+        self.steps: Sequence[Step] = ()  # the application's recurring tasks, in running order
         self._timers = Timers(self.wake)
         self._on_fatal = on_fatal
         self._wakeup_read_fd, self._wakeup_write_fd = open_wakeup_fds()
@@ -129,7 +130,7 @@ class EventLoop:
                 write_without_blocking(self._wakeup_write_fd, WAKEUP_BYTES)
 
     def schedule_iteration(self) -> None:
-        """Request a full further iteration, even from the loop's own thread."""
+        """Request one more iteration. Unlike ``wake``, this also works on the loop's own thread."""
         self._is_due = True
         self.wake()
 
@@ -149,14 +150,17 @@ class EventLoop:
     ) -> None:
         """Call ``callback`` whenever this socket has something to read, until ``unregister``.
 
-        If ``events`` is HANGUP, call it only when the other side stops sending. ``is_peer`` marks a
-        connection to another node. Under load those are tried first without asking epoll, so their
-        callbacks may be called when there is nothing to read.
+        If ``events`` is HANGUP, call it only when the other side stops sending.
+
+        ``is_peer`` marks a connection to another node. Under load, the loop calls the callbacks of
+        such connections without polling first. So those callbacks must cope with having nothing to
+        read.
         """
         with self._dispatch_lock:
             if self._is_closed:
-                # The loop has ended. Run the callback once, as ``_release_loop_resources`` does, so
-                # that it can notice that its connection was shut down.
+                # The loop has ended, so it will never call ``callback``. Call it once here, as
+                # ``_release_loop_resources`` does. The callback then finds its socket shut down,
+                # and cleans up.
                 callback()
                 self.on_iteration()
                 return
@@ -277,10 +281,10 @@ class EventLoop:
             began_s = self.end_step(timer.callback, began_s)
 
     def run_steps(self) -> None:
-        """Run the application's ``steps`` that are scheduled. Call this within an iteration.
+        """Run each recurring task in ``steps`` that is scheduled. Call this within an iteration.
 
-        It also forgets earlier calls of ``wake``, because the rest of this iteration does the work
-        that they asked for.
+        This also clears any pending wakeup. The rest of this iteration does the work for which
+        ``wake`` was called, so no extra iteration is needed.
         """
         self._is_due = False
         for step in filter(_is_due, self.steps):
@@ -300,8 +304,8 @@ class EventLoop:
     def exit_blocking(self, since_s: float) -> bool:
         """Mark the end of work that may block the loop.
 
-        Return False if another thread has taken over the loop meanwhile. The caller must then leave
-        the iteration at once.
+        If the work took too long, another thread now runs the loop, and the result is False. The
+        calling thread must then return at once, without doing the rest of its iteration.
         """
         with self._blocking_lock:
             if self._blocking_since_s != since_s:
@@ -310,9 +314,10 @@ class EventLoop:
             return True
 
     def end_step(self, step: str | Callable[[], object], began_s: float) -> float:
-        """Log ``step`` if it was slow, and return the current time.
+        """Log a piece of the loop's work if it was slow, and return the current time.
 
-        ``step`` is a name or a callback.
+        The work began at ``began_s``. ``step`` identifies it in the log line, and is a name or a
+        callback.
         """
         now_s = self.clock.now_s()
         if now_s - began_s > SLOW_STEP_S:
@@ -343,7 +348,7 @@ class EventLoop:
 
 
 def _step_name(step: str | Callable[[], object]) -> str:
-    """Return a step's name for the log, without its arguments, which may hold users' data."""
+    """Return a callback's name for logging, without bound arguments, which may hold users' data."""
     while isinstance(step, partial):
         step = step.func
     if isinstance(step, str):

@@ -165,12 +165,15 @@ _CHECKSUM = struct.Struct(">I")
 # FRAME_BYTES_MAX, so they can't begin a real frame.
 _TLS_RECORDS = (0x1503, 0x1603)
 _FRAME_BYTES_MIN = _HEADER.size + _CHECKSUM.size
-_IDS = slice(6, _HEADER.size)  # where the three ids stand in a frame
+_IDS = slice(6, _HEADER.size)  # the position of the cluster's, sender's and receiver's ids
 
-# The fields: boot_id, lease_reads, peer_port, length of host. They are followed by the host, the
-# node_id, a NUL, and then level, version, nonce, proof and protocol, separated by spaces. Version
-# 0.1.0 sends no NUL, and takes everything after the host as the name. Other versions before
-# protocol 7 send nothing after the proof, and ignore anything there.
+# The fixed part of a Hello frame: boot_id, lease_reads, peer_port, length of host. The text after
+# it is:
+#
+#     <host><node_id> NUL <level> <version> <nonce> <proof> <protocol>
+#
+# Version 0.1.0 knows nothing from the NUL on, and reads all text after the host as the node_id.
+# Later versions below protocol 7 do not send <protocol>, and ignore it.
 _HELLO = struct.Struct(">8s?HB")
 _REFUSED = struct.Struct(">8s")  # the sender's boot id; the reason follows as text
 # Term, prev_index, prev_term, commit_index and round. The encoded entries follow.
@@ -181,8 +184,8 @@ _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
 # Term, digest, size_bytes and offset. The data follows.
 _LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")
 _APP_MESSAGE = struct.Struct(">Q")  # the term; the application's data follows
-# A Proposal's term, boot, stream, number and admitted_index, and the count of its commands. The
-# length of each command follows, and then the commands.
+# The ``Proposal`` fields ``term``, ``boot``, ``stream``, ``number`` and ``admitted_index``, then
+# the number of commands. Next come the commands' lengths, and then the commands.
 _PROPOSAL = struct.Struct(">QQQQQI")
 _PING = struct.Struct(">QQQQH9?")  # a Ping's fields from ``term`` to ``reaches_all``
 # This byte is sent before a ping's padding if ``Ping.hears_leader`` is True. Older versions, which
@@ -394,7 +397,8 @@ class FrameDecoder:
                 _check_length(length, FRAME_BYTES_MAX)
                 end += length
             if len(data) < end:
-                # A copy, because a view would keep the frames before this one in memory.
+                # The frame is incomplete. Keep a copy of its bytes, because a memoryview would keep
+                # the whole buffer alive, including earlier frames.
                 self._buffers, self._missing_bytes = [bytes(data)], end - len(data)
                 return
             frame = data[: end - _CHECKSUM.size]

@@ -187,7 +187,7 @@ class PeerLink:
         # merely with another accepted one. Any thread may read it.
         self.is_authenticated = False
         self._fate_unknown = False  # the link broke, and we don't know yet whether the peer died
-        # When the link last redialled at once after it broke, without backing off.
+        # The time of the last immediate reconnect, which is one that skips the backoff.
         self._redialled_s = -BACKOFF_S_MAX
         self._thread = threading.Thread(
             target=self._run, name=f"raft-peer-{peer.node_id}", daemon=True
@@ -270,7 +270,10 @@ class PeerLink:
             self._app_messages_bytes += len(app_message.data)
 
     def send(self) -> None:
-        """Send the queued messages without blocking. The link's own thread sends the rest."""
+        """Send as many queued messages as possible without blocking.
+
+        Whatever the socket does not accept now is sent later by the link's own thread.
+        """
         self._due = True
         while self._due and self._connection is not None:
             # If another thread is sending, leave our messages to it. That thread checks _due again
@@ -368,9 +371,11 @@ class PeerLink:
         return _Connection(sock, self._send_timeout_s)
 
     def _is_from_successor(self, answer: Refused) -> bool:
-        """Whether the peer has lost its data, and a new member of its name has taken its address.
+        """Whether we were refused because the peer has rejoined with a new member id.
 
-        That is routine. The new member even dials itself, until its log has the old one's removal.
+        That is routine after a node loses its data: it keeps its name and address, but gets a new
+        id. Until its log shows that the old id was removed, the node even connects to itself,
+        looking for the old member.
         """
         other = _OTHER_MEMBER.match(answer.reason)
         return other is not None and other["name"] == self.peer.node_id
@@ -415,12 +420,13 @@ class PeerLink:
             sock.close()
 
     def _detect_peer_death(self, boot_id: str) -> None:
-        """After the link has broken, report the peer as dead if its old process no longer answers.
+        """After a reconnect attempt, report the peer as dead if its former process is gone.
 
-        ``boot_id`` identifies the process that now answers at the peer's port, and is "" if the
-        port refuses connections. Call this only for a redial that was refused or answered. A
-        timeout proves nothing, because a dying process may accept one more connection and then say
-        nothing.
+        ``boot_id`` is the random id of the process that answered, or "" if the connection was
+        refused. The former process is gone if that differs from the id that we knew.
+
+        Don't call this after a timeout, which proves nothing: a dying process may accept one more
+        connection and then say nothing.
         """
         if self._fate_unknown and boot_id != self._peer_boot_id:
             log.info("peer process died node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
@@ -541,16 +547,18 @@ class PeerLinks(dict[MemberId, PeerLink]):
         # For each peer that has an inbound connection to us: the random id of its process (boot
         # id).
         self.connected: dict[MemberId, str] = {}
-        self.dead: set[MemberId] = set()  # peers whose port refuses, or has a new process
+        # Peers whose process is known to have died: their port refused our connection, or a new
+        # process answered there.
+        self.dead: set[MemberId] = set()
         self.versions: dict[MemberId, PeerVersion] = {}  # each peer's last known version
         self._due: list[PeerLink] = []
 
     def is_alive(self, member_id: MemberId, *, except_boot_id: str) -> bool:
-        """Whether a connection shows that this peer runs.
+        """Whether there is a live connection to or from this peer.
 
-        The process with the boot id ``except_boot_id`` does not count. Nor does a peer whose port
-        has shown that its process is gone, because a connection from a machine that lost power may
-        still look open.
+        A connection from the process with the id ``except_boot_id`` is ignored. A peer in ``dead``
+        is never alive, even with an open connection: after a power loss, a connection can look open
+        for a long time.
         """
         if member_id in self.dead:
             return False
@@ -564,7 +572,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return self.versions.get(member_id, FIRST_VERSION)
 
     def seems_dead(self, member_id: MemberId) -> bool:
-        """Whether the peer's port shows that it has died, and it has no connection to us either."""
+        """Whether a reconnect has found the peer's process gone, and it has not connected to us."""
         return member_id in self.dead and member_id not in self.connected
 
     def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:
@@ -616,6 +624,8 @@ class PeerLinks(dict[MemberId, PeerLink]):
         lock.
         """
         if len(self) < len(membership.members):
-            return []  # the usual case: a link to each other member
+            # Shortcut for the usual case, with one link for each other member and so none to
+            # remove.
+            return []
         others = [i for i in self if i not in needed and membership.get(i) is None]
         return [self.pop(member_id).stop for member_id in others]

@@ -76,7 +76,7 @@ class PeerHandler(Protocol):
 
     @property
     def identity(self) -> Identity:
-        """The ids of this server."""
+        """This server's cluster id, member id and node name."""
 
     def on_connected(self, hello: Hello) -> None:
         """A peer has connected. It may reconnect without an ``on_disconnected`` in between."""
@@ -169,10 +169,11 @@ class PeerListener:
     def start_accepting(
         self, me: Identity, on_invited: Callable[[str], None] | None = None
     ) -> None:
-        """Start answering probes and admin requests. Peer connections still wait for ``start``.
+        """Start answering probes and admin requests. Raft traffic is not handled until ``start``.
 
-        A cluster probes a new node before adding it, and its leader then dials the node. At that
-        point ``on_invited`` is called with the leader's cluster id. It may call ``start``.
+        To add a new node, a cluster first probes it, and then the leader connects to it. When that
+        happens, ``on_invited`` is called with the leader's cluster id. The callback is allowed to
+        call ``start``.
         """
         self._me = me
         self._on_invited = on_invited
@@ -290,11 +291,13 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                # Serve an admin request only if the Hello's receiver is NO_CLUSTER too. A probe,
-                # which only asks who listens at an address, names a member as its receiver. Nodes
-                # send probes to untrusted addresses. An attacker there could relay the probe's
-                # authenticated handshake to this port, and must not gain the right to send admin
-                # requests by that.
+                # Two kinds of callers name no cluster. An admin request sets ``hello.to`` to
+                # NO_CLUSTER as well. A probe, which only asks who listens at an address, sets it to
+                # a member id.
+                #
+                # The check keeps a probe from being used as an admin request. Nodes probe untrusted
+                # addresses, and an attacker there could relay the probe's authenticated handshake
+                # to this port.
                 if (
                     self.auth.server_handshake(sock, hello, answer, timeout_s)
                     and hello.to == NO_CLUSTER
@@ -333,7 +336,8 @@ class PeerListener:
         """
         if self._on_invited is None or self._started.is_set():
             return False
-        # Authenticate first, or anybody could claim this node permanently.
+        # Authenticate first. Joining is permanent, so otherwise any caller could pull this node
+        # into its own cluster.
         answer = self._hello((hello.cluster_id, hello.to, hello.sender), self._me)
         inbound.is_authenticated = self.auth.server_handshake(
             inbound.sock, hello, answer, self._handshake_timeout_s
@@ -363,8 +367,8 @@ class PeerListener:
         if hello.cluster_id != me.cluster_id:
             return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
         if hello.to != me.member_id:
-            # This node has only the id of the member that the caller wanted. The caller knows that
-            # member's name, and replaces this text with a clearer one: see
+            # The caller expected a different member here. We know only that member's id, not its
+            # name. The caller knows the name, and rewrites this text: see
             # ``PeerLink._explain_refusal``.
             return (
                 f"{mine}, not member {hello.to}. If that member is another node, check DNS and its "
@@ -477,7 +481,8 @@ class PeerListener:
 
     def _log_rejection_once(self, who: str, text: str) -> None:
         """Log why a caller was rejected, unless the same reason was last logged for that caller."""
-        # Ignore numbers in the comparison, or an attacker could flood the log by varying them.
+        # Two reasons that differ only in their numbers count as the same. Otherwise an attacker
+        # could flood the log by varying a number.
         what = NUMBER_PATTERN.sub("", text)
         with self._lock:
             if self._closing or self._logged.get(who) == what:

@@ -18,12 +18,13 @@ from typing import Final
 from raft.transport.event_loop import EventLoop, Step
 
 TOKENS_MAX: Final = 64
-# The rate at which queued calls are run. Tokens are added by elapsed time and not per iteration, so
-# that long iterations do not lower the rate. If each call wakes a thread with little to do, those
-# threads hold the GIL about half of the time.
+# How many queued calls the pacer runs each second. A call typically wakes a thread. At this rate
+# the woken threads hold the GIL about half of the time, which leaves the other half to the event
+# loop. The rate is based on elapsed time, so long loop iterations do not lower it.
 TOKENS_PER_S: Final = 4000
 ITERATION_TOKENS_MIN: Final = 4
-# The pause after each group of queued calls. The threads that they have woken get the GIL in it.
+# The pause after each group of queued calls. It lets the threads that those calls have woken take
+# the GIL.
 PAUSE_S: Final = 0.001
 
 
@@ -38,8 +39,8 @@ class Pacer:
         self._iteration_tokens_min = iteration_tokens_min
         self._refilled_s = loop.clock.now_s()  # owner: raft-loop
         self._lock = threading.Lock()  # guards the fields below
-        # How many more calls may run at once. It is 0 while any call is queued, so none can
-        # overtake it.
+        # How many more calls may run immediately, without being queued. It is 0 while the queue is
+        # not empty, so that a new call can't overtake a queued one.
         self._tokens = TOKENS_MAX
         self._queued: deque[Callable[[], None]] = deque()
         self._is_closed = False
@@ -48,7 +49,10 @@ class Pacer:
     # ---- Any thread ----
 
     def call(self, call: Callable[[], None]) -> None:
-        """Run ``call`` now, or in a later iteration. It must not block."""
+        """Run ``call`` now if the rate limit allows, or else queue it for the event loop.
+
+        ``call`` must not block.
+        """
         with self._lock:
             is_queued = not (self._tokens or self._is_closed)
             is_first = not self._queued
@@ -62,7 +66,10 @@ class Pacer:
             self.step.schedule()
 
     def close(self) -> None:
-        """Run the queued calls now, and stop pacing, because the loop may not iterate again."""
+        """Run all queued calls now, and run any future call immediately.
+
+        This is for shutdown, when the event loop may never get to run a queued call.
+        """
         with self._lock:
             self._is_closed = True
             due, self._queued = self._queued, deque()

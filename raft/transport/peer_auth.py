@@ -45,7 +45,10 @@ def _never() -> bool:
 
 
 class PeerAuth:
-    """A node's secrets and certificates, and what it requires of peers. By default, nothing."""
+    """How a node authenticates its peers: shared secrets and TLS certificates.
+
+    With the default arguments, it uses neither, and accepts any peer.
+    """
 
     def __init__(
         self,
@@ -115,8 +118,8 @@ class PeerAuth:
                     return replace(answer, is_authenticated=secret == known[0])
         if require_auth or self.is_required():
             raise PeerAuthError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
-        # No secret matched, but authentication is optional. The listener may still be waiting for
-        # our proof of the secret, so send an empty one to finish the handshake.
+        # The peer has not proved that it knows any of our secrets, but authentication is optional.
+        # If the peer is waiting for our proof, send an empty proof to finish the handshake.
         if known and answer.nonce:
             sock.sendall(encode_handshake(replace(hello, proof="")))
         return answer

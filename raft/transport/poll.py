@@ -48,9 +48,13 @@ class Poll:
         self._wake = wake
         self._poll = select.poll()
         self._hangup_fds: set[int] = set()
-        # True while ``poll`` may be blocked. ``register`` adds its socket and then reads this flag,
-        # while ``poll`` sets the flag and then reads the sockets. So even without a lock, either
-        # ``poll`` sees the new socket or ``register`` wakes it.
+        # True while ``poll`` may be blocked, which tells ``register`` to wake it. No lock is
+        # needed, because of the order of the accesses:
+        #
+        # - ``register`` adds its socket, then reads this flag.
+        # - ``poll`` sets this flag, then reads the sockets.
+        #
+        # So either ``poll`` sees the new socket, or ``register`` sees the flag.
         self._waits = False
         self._has_changed = False  # whether the watched sockets changed during ``poll``
 

@@ -28,7 +28,8 @@ TLS_SEND_BYTES_MAX: Final = 512 * 1024
 # established connection. See tcp_info in tcp(7), and tcp_connection_info in netinet/tcp.h of macOS.
 TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
 KEEP_IDLE = socket.TCP_KEEPIDLE if IS_LINUX else 0x10  # TCP_KEEPALIVE of macOS
-# TCP_RXT_CONNDROPTIME of macOS. It does what TCP_USER_TIMEOUT does on Linux, but takes seconds.
+# TCP_RXT_CONNDROPTIME, the macOS equivalent of TCP_USER_TIMEOUT. Its unit is seconds, not
+# milliseconds.
 _DROP_TIME = 0x80
 
 # ---- What a kernel may not offer ---------------------------------------------------------------
@@ -178,7 +179,7 @@ def configure_socket(sock: socket.socket, silence_s: float) -> None:
     On Linux, the timeout also applies to a host that is reachable but reads nothing.
     """
     if sock.family == socket.AF_UNIX:
-        return  # a Unix socket delays nothing, and always reports a closed peer
+        return  # not needed: a Unix socket has no Nagle delay, and its peer can't vanish unnoticed
     set_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # TCP retransmits at growing intervals, up to two minutes. After a partition the connection
     # would stay mute long after the network has healed, so drop it and dial again.

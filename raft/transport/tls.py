@@ -6,9 +6,11 @@ network I/O, and the encrypted bytes go through the plain socket.
 
 Rule 1: a reader must be given everything that can be decrypted, because epoll does not report bytes
 that are buffered here.
+
 Rule 2: ``send`` returns how many bytes were sent, like a plain socket. But encryption can't be
-undone. So if part of the encrypted data has to wait, ``send`` reports one byte less than it took.
-That makes the caller call again, and the next call sends the waiting data and skips that byte.
+undone. Suppose ``send`` has encrypted 100 bytes, and the socket accepts only part of the result.
+``send`` then keeps the rest and returns 99, so that the caller calls again with the last byte. That
+second call sends the kept data, and discards the byte, which is already encrypted.
 """
 
 from __future__ import annotations
@@ -30,8 +32,9 @@ from raft.util.libc import DONT_WAIT, send_without_blocking
 from raft.util.text_file import strip_bom
 
 RENEWAL_FRACTION: Final = 0.1  # warn when less than this of a certificate's lifetime is left
-# A CA certificate's expiry is announced at most this long in advance. RENEWAL_FRACTION alone would
-# give years of warnings, because a CA may last decades.
+# Warnings about a CA certificate's expiry begin at most this long in advance. A CA may last
+# decades, so warning for the last tenth of its lifetime (RENEWAL_FRACTION) would mean years of
+# warnings.
 CA_RENEWAL_S_MAX: Final = 30 * 86400.0
 WRONG_PURPOSE: Final = 26  # X509_V_ERR_INVALID_PURPOSE
 HELLO_BYTE: Final = b"\x16"  # the first byte of TLS; no frame or request begins with it
@@ -40,7 +43,10 @@ _CHUNK_BYTES: Final = 64 * 1024
 
 
 class TlsSocket(socket.socket):
-    """A TLS connection that behaves like an ordinary socket. Takes over a connected one."""
+    """A TLS connection that behaves like an ordinary socket.
+
+    It is made from a connected plain socket, whose file descriptor it takes over.
+    """
 
     def __init__(
         self, sock: socket.socket, context: ssl.SSLContext, *, hostname: str | None = None
@@ -56,7 +62,7 @@ class TlsSocket(socket.socket):
         self._engine = context.wrap_bio(
             self._incoming, self._outgoing, server_side=hostname is None, server_hostname=hostname
         )
-        self._lock = threading.Lock()  # guards the engine
+        self._lock = threading.Lock()  # guards ``_engine``, the ``ssl.SSLObject``
         self._sending = threading.Lock()  # held during a whole send, including network I/O
         self._rest = b""  # encrypted, and yet to be sent
         # True if the last ``send`` could not pass all encrypted bytes to the socket. It then
@@ -297,9 +303,10 @@ class Certificates:
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
     def loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
-        """Like ``server_context``, but without checking the files for changes.
+        """Like ``server_context``, but without checking the certificate files for changes.
 
-        The context is at least as recent as the last call of ``alarm``.
+        Renewed certificates are still picked up, because each call of ``alarm`` reloads changed
+        files.
         """
         return self._contexts[ssl.PROTOCOL_TLS_SERVER, mode, True]
 
@@ -316,7 +323,9 @@ class Certificates:
         issuer, found = None, []
         try:
             self._refresh()
-        except CertificateError as error:  # report it, because the old certificate may expire
+        # The changed files can't be loaded. The old certificate still works, but warn now, before
+        # it expires.
+        except CertificateError as error:
             found.append(f"the old certificate is still in use: {error}")
         to_caller, to_callee = ssl.MemoryBIO(), ssl.MemoryBIO()
         caller = self.client_context().wrap_bio(to_caller, to_callee)
@@ -343,9 +352,11 @@ class Certificates:
     def _ca_expiry_warnings(self, issuer: object, now_s: float) -> Iterator[str]:
         """Yield a warning for each CA certificate that expires soon.
 
-        ``issuer`` names the CA that signed this node's certificate. That CA and those above it are
-        reported even after they have expired. Any other CA in the file may have signed client
-        certificates. It is reported only until it expires, because it may no longer be in use.
+        ``issuer`` names the CA that signed this node's certificate. This node depends on that CA's
+        whole chain, so those warnings continue after the expiry.
+
+        Other CAs in the file may have signed client certificates, or may be unused. Their warnings
+        stop once they have expired.
         """
         # The newest certificate of each CA, by subject. During a renewal the file may hold two.
         latest = {each["subject"]: each for each in sorted(self._authorities, key=_expiry_s)}

@@ -42,7 +42,7 @@ MOVED_MODULES: Final = {
     "raft.waiting": "raft.requests.pending",
     "raft.witness": "raft.apply.witness",
 }
-# The old names in those modules, and their new names.
+# Old name -> new name, for the functions, classes and constants of the modules in MOVED_MODULES.
 RENAMED: Final[Mapping[str, str]] = {
     "ACCEPT_LOOK_S": "ACCEPT_TIMEOUT_S",
     "ANY_PROGRAM": "DEFAULT_VERSION",
@@ -118,7 +118,8 @@ REQUEST_FIELDS: Final = {
     "next": "next_index",
     "ticket": "read_round",
 }
-# The old names in PeerListener and PeerAuth, which are needed to build a RaftNode.
+# Old name -> new name, for PeerListener and PeerAuth. They are covered because an application needs
+# both classes to construct a RaftNode.
 LISTENER_MEMBERS: Final = {"introduce": "start_accepting"}
 LISTENER_FIELDS: Final = {"on_question": "on_admin_request", "trust": "auth"}
 LISTENER_KEYWORDS: Final = {"program": "own_version", "trust": "auth"}
@@ -130,7 +131,7 @@ AUTH_MEMBERS: Final = {
 }
 AUTH_KEYWORDS: Final = {"must_prove": "require_auth"}
 BOOTSTRAP_KEYWORDS: Final = {"founder": "first_member"}
-# The old names in the objects that RaftNode, NodeConfig and StateMachine return.
+# Old attribute name -> new name, for the types that RaftNode, NodeConfig and StateMachine return.
 CONFIG_FIELDS: Final = {
     "ask_all_ticks": "startup_prevote_ticks",
     "long_bytes": "chunk_threshold_bytes",
@@ -229,8 +230,8 @@ def _set_field(name: str, instance: object, value: object) -> None:
 def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
     """A decorator that lets a method accept the old names of its keyword arguments.
 
-    A method that has a parameter ``**old_names`` receives the old names there. It is not wrapped,
-    because a wrapper would slow down every call.
+    Normally a wrapper translates the names, which slows down every call. To avoid the wrapper, a
+    method can declare ``**old_names`` and translate them itself.
     """
     import inspect
 

@@ -48,10 +48,10 @@ class Clock:
         # These are fields and not methods, so that ``now_s``, which every request calls, is the
         # builtin function without a wrapper.
         self.now_s = now_s  # monotonic
-        # Monotonic too, but it keeps running while the machine is suspended. Leases and cluster
-        # time need that.
+        # A monotonic clock that, unlike ``now_s``, keeps running while the machine is suspended.
+        # Leases and the cluster's shared clock need that.
         self.steady_ms = steady_ms
-        self.wall_ms = wall_ms  # for cluster time
+        self.wall_ms = wall_ms  # Unix time, from which the cluster's shared clock starts
         self.thread_cpu_s = thread_cpu_s  # does not advance while the calling thread waits
 
     def wait_until(self, deadline_s: float, wait: Callable[[float], bool]) -> bool:
